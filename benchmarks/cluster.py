@@ -40,15 +40,18 @@ from dfl_unlearn import (
 from dfl_unlearn.engine import resources
 from dfl_unlearn.engine.ray import runtime
 from dfl_unlearn.engine.ray.backend import RayBackend
-from dfl_unlearn.engine.ray.environment import ray_variables, without_api_server
+from dfl_unlearn.engine.ray.environment import (
+    temporary_ray_env_vars,
+    without_api_server,
+)
 from dfl_unlearn.engine.ray.runtime import check_loopback, ray_sockets
 from dfl_unlearn.engine.rounds.shard import split_mixing_matrix
 from dfl_unlearn.engine.scoring.sampled_estimate import (
-    estimated_consensus,
+    estimated_consensus_distance,
     estimated_scores,
 )
 from dfl_unlearn.engine.setup import EngineSetup
-from dfl_unlearn.models.inputs import as_model
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
 
@@ -78,7 +81,7 @@ class Job:
             weights, np.split(np.arange(self.peers), self.workers)
         )
         turns = max(1, self.workers / cores)  # workers that share a core take turns
-        received = ROW_BYTES * max(one.boundary for one in links)
+        received = ROW_BYTES * max(one.num_received_rows for one in links)
         arrays = sum(len(one.send) for one in links)
         return np.array([turns * self.each, turns * received, self.workers, arrays])
 
@@ -103,7 +106,7 @@ def two_nodes(workers: int) -> Iterator[None]:
     node = {"num_cpus": -(-workers // 2), "object_store_memory": 400 * 2**20}
     with (
         tempfile.TemporaryDirectory() as home,
-        ray_variables(settings | {"RAY_TMPDIR": home}, alone=True),
+        temporary_ray_env_vars(settings | {"RAY_TMPDIR": home}, alone=True),
     ):
         import ray
         from ray.cluster_utils import Cluster
@@ -144,7 +147,7 @@ def measure(job: Job, kernel: str, rounds: int) -> tuple[float, float, float]:
         engine.gather()
         fetching, state = timed(engine.gather)
     scoring = timed(estimated_scores, model, state.params, data, rng=rng)[0]
-    scoring += timed(estimated_consensus, state)[0]
+    scoring += timed(estimated_consensus_distance, state)[0]
     return float(np.median(taken[WARM:])), fetching, scoring
 
 

@@ -30,7 +30,7 @@ from tables import write_table
 from dfl_unlearn import ExecutionConfig, SimulationConfig, simulate
 from dfl_unlearn.engine.device import device_name
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.training.device_memory import device_sizes
+from dfl_unlearn.engine.training.device_memory import gpu_memory_breakdown
 from dfl_unlearn.errors import DflUnlearnError
 
 JOBS = {"mlp": 1000, "small-cnn": 100}
@@ -72,7 +72,7 @@ def compare(job: Job, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
             torch.cuda.reset_peak_memory_stats(args.device)
         there = trained(job, config)
         apart = float(np.abs(there.loss - cores.loss).max())
-        sizes = device_sizes(job.data, job.model, config).values()
+        sizes = gpu_memory_breakdown(job.data, job.model, config).values()
         yield {
             "job": job.name,
             "peers": job.data.n,

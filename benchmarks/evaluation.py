@@ -29,7 +29,10 @@ from dfl_unlearn import (
     TrainedRun,
     simulate,
 )
-from dfl_unlearn.engine.rounds.history import peer_scores, scores_and_consensus
+from dfl_unlearn.engine.rounds.evaluation_history import (
+    peer_scores,
+    scores_and_consensus,
+)
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.scoring.sampled_estimate import ROWS, estimated_scores
 from dfl_unlearn.engine.threads import limited_threads

@@ -21,7 +21,10 @@ from torch import nn
 
 from dfl_unlearn import ExecutionConfig, FlatModel, LocalSteps, simulate
 from dfl_unlearn.engine.kernels.compiled import CompiledKernel
-from dfl_unlearn.engine.kernels.selection import require_program, resolve_kernel
+from dfl_unlearn.engine.kernels.selection import (
+    require_compiled_program,
+    resolve_kernel,
+)
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.shard import Shard
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
@@ -64,7 +67,7 @@ def milliseconds(job: Job) -> dict[str, float]:
 
 def limits(job: Job) -> dict[str, float]:
     rows = job.data.store.inputs
-    program = require_program(job.model, rows)
+    program = require_compiled_program(job.model, rows)
     first = next(i for i, op in enumerate(program.operations) if op.weight >= 0)
     # Three products per layer; the first layer's inputs need no gradient.
     spared = replace(program, operations=program.operations[: first + 1]).products

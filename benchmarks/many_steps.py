@@ -11,7 +11,7 @@ import warnings
 from tables import verdict, write_table
 
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.accounting.rdp import curve_of
+from dfl_unlearn.accounting.rdp import rdp_curve_of
 
 STEPS, RATE, NOISE, DELTA = 10_000, 0.01, 1.1, 1e-5
 
@@ -20,7 +20,7 @@ def ours() -> float:
     steps = SampledGaussianMechanism(
         rate=RATE, noise_multiplier=NOISE, steps=STEPS, adjacency="add_remove"
     )
-    return curve_of(steps).to_epsilon(DELTA).epsilon
+    return rdp_curve_of(steps).to_epsilon(DELTA).epsilon
 
 
 def theirs() -> float:

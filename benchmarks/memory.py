@@ -104,7 +104,7 @@ def one(name: str) -> dict[str, Any]:
     """Train one size in this process and return its measurements."""
     from dfl_unlearn import SimulationConfig, load_topology, simulate
     from dfl_unlearn.engine.config import ExecutionConfig
-    from dfl_unlearn.engine.training.memory import training_memory
+    from dfl_unlearn.engine.training.memory_estimate import training_memory
     from dfl_unlearn.models.zoo import models
 
     size = SIZES[name]

@@ -38,7 +38,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.data.trigger import Trigger
-from dfl_unlearn.models.modules.initialization import as_global_generator
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
 TRIGGER = Trigger(size=2)
 CLASS = 6
@@ -109,7 +109,7 @@ def convex():
 
 
 def networks():
-    with as_global_generator(torch.Generator().manual_seed(0)):
+    with use_as_global_rng(torch.Generator().manual_seed(0)):
         own = nn.Sequential(
             nn.Unflatten(1, (1, 8, 8)),
             nn.Conv2d(1, 8, 3),

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from dfl_unlearn import ForgetRequest, PeerData, RrDu, TrainedRun, simulate, unlearn
-from dfl_unlearn.models.modules.initialization import as_global_generator
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.simulation.simulator import peer_scores
 
 MODELS = ("logistic", "head", "mlp", "small-cnn", "own-cnn")
@@ -27,7 +27,7 @@ def trained(name: str) -> TrainedRun:
     data = PeerData.load(source, peers=peers, partition="dirichlet", alpha=0.3)
     if not own:
         return simulate("ring", data, name)
-    with as_global_generator(torch.Generator().manual_seed(0)):
+    with use_as_global_rng(torch.Generator().manual_seed(0)):
         module = nn.Sequential(
             nn.Unflatten(1, (1, 8, 8)),
             nn.Conv2d(1, 8, 3, padding=1),

@@ -21,7 +21,7 @@ from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.tracing.independent_trainings import train_replicas
 
 REPEATS = 3
 

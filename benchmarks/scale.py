@@ -22,7 +22,7 @@ from dfl_unlearn import (
     load_topology,
     simulate,
 )
-from dfl_unlearn.engine.training.memory import resident_memory, training_memory
+from dfl_unlearn.engine.training.memory_estimate import resident_memory, training_memory
 from dfl_unlearn.rng import RngTree
 
 
@@ -67,7 +67,7 @@ def main() -> None:
         "evaluations and checkpoints (s)": stamps.beside,
         "rounds a second": float(1 / np.median(stamps.rounds)),
         "peak (GB)": own_peak() / 1e9,
-        "estimated (GB)": (held + estimate.coming) / 1e9,
+        "estimated (GB)": (held + estimate.bytes_to_allocate) / 1e9,
         "a peer (kB)": (own_peak() - before) / args.peers / 1e3,
     }
     print(f"{run}\nkernel    {run.info['arithmetic']['kernel']}")

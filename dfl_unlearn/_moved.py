@@ -16,13 +16,13 @@ from types import ModuleType
 from typing import Any
 
 
-def _read_table() -> dict[str, str]:
+def _read_moved_paths() -> dict[str, str]:
     lines = (Path(__file__).parent / "_core" / "moved.txt").read_text("utf-8")
     rows = (line.split() for line in lines.splitlines() if line[:1] not in "#")
     return {f"dfl_unlearn.{old}": f"dfl_unlearn.{new}" for old, new in rows}
 
 
-MOVED = _read_table()
+MOVED = _read_moved_paths()
 """Old path -> new path. The keys are ``module``, ``package.*`` and ``module:name``."""
 
 

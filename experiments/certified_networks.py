@@ -45,7 +45,7 @@ from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.subsampling import sampled_gaussian
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.data.features import frozen_features
+from dfl_unlearn.data.frozen_features import frozen_features
 from dfl_unlearn.engine.config import KernelName, LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState

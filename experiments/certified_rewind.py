@@ -41,7 +41,7 @@ import torch
 from settings import choose, folder_of
 
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, simulate, unlearn
-from dfl_unlearn.accounting.bounds.trajectory import (
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     rewind_fraction_for,
     trajectory_sensitivity,
 )

@@ -31,7 +31,7 @@ from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.gossip import forget_at_peer
+from dfl_unlearn.graph.network_verification import forget_at_peer
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import GraphParts, partition_graph, peers_of
 from dfl_unlearn.graph.verify import Verifier

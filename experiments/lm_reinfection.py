@@ -29,8 +29,8 @@ from settings import choose, folder_of
 from dfl_unlearn import load_topology
 from dfl_unlearn.engine.rounds.gossip import as_csr, average
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.language.aggregation import Aggregation
 from dfl_unlearn.language.forget import forget
+from dfl_unlearn.language.lora_aggregation import Aggregation
 from dfl_unlearn.language.models import LoraModel
 from dfl_unlearn.language.texts import QAPair
 from dfl_unlearn.language.threats.reinfection import (

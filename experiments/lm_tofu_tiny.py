@@ -37,7 +37,7 @@ from dfl_unlearn.language.metrics import (
 )
 from dfl_unlearn.language.models import LanguageModel, LoraModel
 from dfl_unlearn.language.texts import QAPair
-from dfl_unlearn.language.threats.attacks import relearned, still_told
+from dfl_unlearn.language.threats.relearning_attacks import relearned, still_told
 from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
 from dfl_unlearn.language.training.steps import TextSteps
 from dfl_unlearn.rng import RngTree

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.config_file import read_config_file
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import ConfigError
@@ -95,7 +95,7 @@ class Recipes:
 def method_of(name: str, table: Mapping[str, Any], path: str) -> Method:
     """Return the method that one table describes."""
     kind: Any = UnlearningMethod[TensorBatch]
-    method: Method = read_strict(
+    method: Method = parse_dataclass_strict(
         kind, {"use": name, **table}, "", registries=REGISTRIES, path=path
     )
     return method
@@ -146,7 +146,9 @@ def read(path: Path, settings: tuple[str, ...]) -> Recipes:
         ConfigError: If a name is unknown or a value is invalid.
     """
     tables = read_config_file(path)
-    head = read_strict(Head, tables.pop("recipes", {}), path.name, path="recipes")
+    head = parse_dataclass_strict(
+        Head, tables.pop("recipes", {}), path.name, path="recipes"
+    )
     if head.version != VERSION:
         raise ConfigError(
             f"{path.name}: recipes.version must be {VERSION}, got {head.version}"

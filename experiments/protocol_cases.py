@@ -34,7 +34,7 @@ from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.benchmark import Line, measure
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
-from dfl_unlearn.experiment.trials import planned
+from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.methods.original import Original

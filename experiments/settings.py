@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.atomic import write_file
 from dfl_unlearn._core.files.config_file import parse_override
 from dfl_unlearn._core.signals import exit_with_parent
@@ -58,7 +58,7 @@ def choose(quick: S, full: S, doc: str | None, arguments: list[str] | None = Non
         key: list(value) if isinstance(value, tuple) else value
         for key, value in values.items()
     }
-    return read_strict(type(base), values, "settings")
+    return parse_dataclass_strict(type(base), values, "settings")
 
 
 def check_names(known: Iterable[str], **named: str | tuple[str, ...]) -> None:
@@ -78,7 +78,7 @@ def check_names(known: Iterable[str], **named: str | tuple[str, ...]) -> None:
                 near = difflib.get_close_matches(name, known, n=1)
                 hint = f"did you mean {near[0]!r}? " if near else ""
                 raise InvalidArgumentError(
-                    f"{setting}: must be known, got {validate.show(name)}; {hint}"
+                    f"{setting}: must be known, got {validate.safe_repr(name)}; {hint}"
                     f"known: {', '.join(known)}"
                 )
 

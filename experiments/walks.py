@@ -35,7 +35,7 @@ from dfl_unlearn import (
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
-from dfl_unlearn.experiment.trials import planned
+from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.topology.random_walks import expected_messages
 

@@ -9,8 +9,8 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import only, uses_of
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 ROWS = (0, 3, 5, 8, 13, 21)
 WIDTHS = (6, 8, 3)

@@ -16,7 +16,7 @@ import networkx as nx
 import pytest
 from networks import blobs
 
-from dfl_unlearn._core.kill_hook import FAULT
+from dfl_unlearn._core.crash_test_hook import FAULT
 from dfl_unlearn.engine.config import (
     ExecutionConfig,
     LocalSteps,

@@ -78,7 +78,7 @@ def _inspect_settings(entry: Any, positional: bool) -> list[tuple[str, Any, Any]
     return found
 
 
-def read_strict(
+def parse_dataclass_strict(
     cls: type[T],
     mapping: Mapping[str, Any],
     where: str,
@@ -111,7 +111,7 @@ def read_strict(
     reader = _TableParser(registries or {}, forms or {})
     built = reader.value(cls, mapping, path)
     if reader.errors:
-        prefix = f"{validate.clean(where)}: " if where else ""
+        prefix = f"{validate.strip_control_chars(where)}: " if where else ""
         lines = [f"{prefix}{error}" for error in reader.errors[:MAX_ERRORS]]
         more = len(reader.errors) - MAX_ERRORS
         if more > 0:
@@ -165,7 +165,7 @@ class _TableParser:
         try:
             read = _type_adapter(single).validate_python(value)
         except ValidationError:
-            verb = "must be" if _is_choice(annotation) else "expected"
+            verb = "must be" if _is_literal_type(annotation) else "expected"
             return self._record_error(
                 path,
                 f"{verb} {_describe_type(annotation)}, got {_describe_value(value)}",
@@ -225,7 +225,7 @@ class _TableParser:
         if name not in registry:
             return self._record_error(
                 at,
-                f"{validate.show(name)} is not registered. "
+                f"{validate.safe_repr(name)} is not registered. "
                 + (registry.elsewhere(name) or _suggest_name(name, registry.names())),
             )
         entry = registry.get(name)
@@ -309,7 +309,7 @@ class _TableParser:
                 raise
             built = None
         for key, value in huge:  # not caught by the field's own range check
-            got = validate.show(value)
+            got = validate.safe_repr(value)
             self._record_error(
                 _join_key_path(path, key),
                 f"must be below 2**64 in magnitude, got {got}",
@@ -388,7 +388,7 @@ def _default_entry_name(annotation: Any) -> Any:
     return None if found is None or found.required else found.default
 
 
-def _is_choice(annotation: Any) -> bool:
+def _is_literal_type(annotation: Any) -> bool:
     return all(
         member is type(None) or typing.get_origin(member) is Literal
         for member in _union_members(annotation)
@@ -435,10 +435,10 @@ def _describe_value(value: Any) -> str:
     if isinstance(value, list):
         return "a list"
     if isinstance(value, str):
-        text = json.dumps(validate.clean(value), ensure_ascii=False)
+        text = json.dumps(validate.strip_control_chars(value), ensure_ascii=False)
         return "string " + (text if len(text) <= 200 else text[:197] + "...")
     if isinstance(value, int):
-        return f"integer {validate.show(value)}"
+        return f"integer {validate.safe_repr(value)}"
     if isinstance(value, float):
         return f"number {value}"
     return f"date or time {value}"
@@ -458,5 +458,5 @@ def _with_article(words: str) -> str:
 
 
 def _join_key_path(path: str, key: str) -> str:
-    key = validate.clean(key)[:200]
+    key = validate.strip_control_chars(key)[:200]
     return f"{path}.{key}" if path else key

@@ -17,7 +17,7 @@ def as_html(value: object) -> Html:
     """Return ``Html`` unchanged, and any other value as escaped text."""
     if isinstance(value, Html):
         return value
-    return Html(html.escape(validate.clean(str(value))))
+    return Html(html.escape(validate.strip_control_chars(str(value))))
 
 
 def join(*parts: object, between: str = "") -> Html:

@@ -26,7 +26,7 @@ def changed_settings(value: Any, always: Collection[str] = ()) -> dict[str, Any]
     return _changed_fields(value, None, always)
 
 
-def settings_line(settings: Mapping[str, Any]) -> str:
+def format_settings_line(settings: Mapping[str, Any]) -> str:
     """Format settings as ``key=value`` pairs separated by single spaces.
 
     Keys must not contain spaces or ``=``. Equal settings give equal lines.
@@ -37,8 +37,8 @@ def settings_line(settings: Mapping[str, Any]) -> str:
 def distinguishing_settings(lines: Iterable[str]) -> dict[str, str]:
     """Return, for each line of settings, the pairs that distinguish it.
 
-    Lines come from ``settings_line`` and may be empty. An omitted key is shown as
-    ``DEFAULT``. If all lines are equal, the value is "".
+    Lines come from ``format_settings_line`` and may be empty. An omitted key is shown
+    as ``DEFAULT``. If all lines are equal, the value is "".
 
     Example:
         >>> distinguishing_settings(["epsilon=1 steps=2", "epsilon=9 steps=2"])

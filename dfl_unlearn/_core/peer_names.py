@@ -32,7 +32,7 @@ def format_peer(labels: Sequence[str], peer: int) -> str:
 
 def format_peer_id(labels: Sequence[str], peer: int) -> str:
     """Like ``format_peer``, but without the word "peer", e.g. ``3 (bob)``."""
-    label = validate.clean(labels[peer])
+    label = validate.strip_control_chars(labels[peer])
     if label == str(peer):
         return label
     return f"{peer} ({'named ' if _is_number(label) else ''}{label})"
@@ -51,15 +51,16 @@ def find_peer(name: str, labels: Sequence[str]) -> int:
     if len(found) > 1:
         numbers = ", ".join(map(str, found[:10]))
         raise UnknownPeerError(
-            f"peer: must be a unique name, got {validate.show(name)}, which is shared "
-            f"by peers {numbers}{', ...' if len(found) > 10 else ''}; give the number"
+            f"peer: must be a unique name, got {validate.safe_repr(name)}, which is "
+            f"shared by peers {numbers}{', ...' if len(found) > 10 else ''}; give the "
+            "number"
         )
     if found:
         return found[0]
     if not has_names(labels):
         raise UnknownPeerError(
-            f"peer: must be in 0..{len(labels) - 1}, got {validate.show(name)}; the "
-            "peers of this topology have no names"
+            f"peer: must be in 0..{len(labels) - 1}, got {validate.safe_repr(name)}; "
+            "the peers of this topology have no names"
         )
     number = (
         f"; for peer number {int(name)} give the integer"
@@ -67,7 +68,7 @@ def find_peer(name: str, labels: Sequence[str]) -> int:
         else ""
     )
     raise UnknownPeerError(
-        f"peer: must be the name of a peer, got {validate.show(name)}; "
+        f"peer: must be the name of a peer, got {validate.safe_repr(name)}; "
         f"{_suggest_names(name, labels)}{number}"
     )
 
@@ -105,9 +106,11 @@ def _suggest_names(name: str, labels: Sequence[str]) -> str:
     near = difflib.get_close_matches(name.casefold().strip(), folded, n=3)
     if near:
         return (
-            "did you mean " + " or ".join(validate.show(folded[n]) for n in near) + "?"
+            "did you mean "
+            + " or ".join(validate.safe_repr(folded[n]) for n in near)
+            + "?"
         )
-    some = ", ".join(validate.show(label) for label in labels[:5])
+    some = ", ".join(validate.safe_repr(label) for label in labels[:5])
     return f"the names are {some}{', ...' if len(labels) > 5 else ''}"
 
 

@@ -70,8 +70,8 @@ def auc_standard_error(
     if not (((a >= 0) & (a <= 1)).all() and (m >= 1).all() and (n >= 1).all()):
         raise InvalidArgumentError(
             "value: must be in [0, 1] with counts of at least 1, got "
-            f"{validate.show(value)}, {validate.show(members)}, "
-            f"{validate.show(nonmembers)}"
+            f"{validate.safe_repr(value)}, {validate.safe_repr(members)}, "
+            f"{validate.safe_repr(nonmembers)}"
         )
     above_two = a / (2 - a)  # two members both above one non-member
     below_two = 2 * a * a / (1 + a)  # one member above two non-members

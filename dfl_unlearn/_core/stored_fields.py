@@ -63,14 +63,14 @@ def implied_legacy_fields(cls: Any, table: Mapping[str, Any]) -> dict[str, Any]:
     return dict(MEANT[cls.__name__]) if stored <= table.keys() else {}
 
 
-def to_tables(
+def settings_to_dicts(
     value: Any,
     registries: Iterable[Registry[Any]] = (),
     *,
     entries: Callable[[Any], Mapping[str, Any]] = stored_fields,
     scalar: Callable[[Any], Any] = lambda value: value,
 ) -> Any:
-    """Convert settings to plain tables that ``read_strict`` can read back.
+    """Convert settings to plain tables that ``parse_dataclass_strict`` can read back.
 
     The result consists of dictionaries with string keys, lists and scalars. Sets become
     sorted lists.

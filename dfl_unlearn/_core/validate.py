@@ -24,7 +24,7 @@ _CONTROL = re.compile(
 _REAL, _INTEGRAL = (float, int, numbers.Real), (int, numbers.Integral)
 
 
-def show(value: object) -> str:
+def safe_repr(value: object) -> str:
     """Return a ``repr`` without control characters, cut to 200 characters."""
     try:
         text = repr(value)
@@ -36,7 +36,7 @@ def show(value: object) -> str:
     return text if len(text) <= 200 else text[:197] + "..."
 
 
-def clean(text: str) -> str:
+def strip_control_chars(text: str) -> str:
     """Remove control and direction characters, so that text is safe to print."""
     return _CONTROL.sub("", text)
 
@@ -88,7 +88,9 @@ def integer(
 
     def refusal(name: str, value: object) -> str:
         bounds = (">=", at_least), ("<=", at_most)
-        parts = [f"{sign} {show(bound)}" for sign, bound in bounds if bound is not None]
+        parts = [
+            f"{sign} {safe_repr(bound)}" for sign, bound in bounds if bound is not None
+        ]
         return _format_range_error(name, value, "an integer", parts, why)
 
     for name, value in named.items():
@@ -104,7 +106,7 @@ def _format_range_error(
     name: str, value: object, kind: str, bounds: list[str], why: str
 ) -> str:
     needed = f"{kind} {' and '.join(bounds)}".rstrip()
-    return f"{name}: must be {needed}, got {show(value)}{_format_remedy(why)}"
+    return f"{name}: must be {needed}, got {safe_repr(value)}{_format_remedy(why)}"
 
 
 def one_of(allowed: tuple[Any, ...], **named: Any) -> None:
@@ -113,7 +115,7 @@ def one_of(allowed: tuple[Any, ...], **named: Any) -> None:
         if not any(type(value) is type(a) and value == a for a in allowed):
             raise InvalidArgumentError(
                 f"{name}: must be one of {', '.join(map(str, allowed))}, "
-                f"got {show(value)}"
+                f"got {safe_repr(value)}"
             )
 
 
@@ -125,7 +127,7 @@ def of_type(kind: type | tuple[type, ...], why: str = "", **named: Any) -> None:
             words = " or ".join(k.__name__ for k in kinds)
             raise InvalidTypeError(
                 f"{name}: must be a {words}, got {type(value).__name__} "
-                f"{show(value)}{_format_remedy(why)}"
+                f"{safe_repr(value)}{_format_remedy(why)}"
             )
 
 
@@ -137,12 +139,12 @@ def identifier(
         if not isinstance(value, str) or not RUN_NAME.fullmatch(value):
             raise error(
                 f"{name}: must match [A-Za-z0-9][A-Za-z0-9._-]{{0,63}}, "
-                f"got {show(value)}"
+                f"got {safe_repr(value)}"
             )
         if _DEVICE.fullmatch(value):
             raise error(
                 f"{name}: must match [A-Za-z0-9][A-Za-z0-9._-]{{0,63}} and not be a "
-                f"device name (con, nul, com1, ...), got {show(value)}; rename it"
+                f"device name (con, nul, com1, ...), got {safe_repr(value)}; rename it"
             )
 
 

@@ -26,7 +26,7 @@ def group_privacy(epsilon: float, delta: float, k: int) -> tuple[float, float]:
     return k * epsilon, min(1.0, delta * factor) if delta else 0.0
 
 
-def triangle(
+def dp_triangle_inequality(
     first: tuple[float, float], second: tuple[float, float]
 ) -> tuple[float, float]:
     r"""Return the guarantee between two distributions that are close to a third.

@@ -6,7 +6,7 @@ from functools import partial
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
+from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
 from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS, rdp_to_epsilon
 from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 from dfl_unlearn.errors import InvalidPrivacyParameterError, NumericalError
@@ -74,7 +74,7 @@ def noise_multiplier_for(
 
 
 def _sampled_gaussian_curve(rate: float, noise: float, steps: int) -> RdpCurve:
-    return curve_of(
+    return rdp_curve_of(
         SampledGaussianMechanism(rate=rate, noise_multiplier=noise, steps=steps)
     )
 

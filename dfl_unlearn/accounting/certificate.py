@@ -22,7 +22,7 @@ from dfl_unlearn._core.assumption import Assumption, Source, State
 from dfl_unlearn._core.files.corruption import SENSELESS
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.accounting.evidence import redact_assumption, without_evidence
+from dfl_unlearn.accounting.evidence import redact_assumption, strip_measured_values
 from dfl_unlearn.accounting.gaussian import gaussian_delta
 from dfl_unlearn.accounting.ledger.entries import (
     SCOPES,
@@ -35,7 +35,7 @@ from dfl_unlearn.accounting.mechanisms import GaussianMechanism, check_scale
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_to_epsilon
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
 
-__all__ = ["Assumption", "Certificate", "Status", "certify", "status_of"]
+__all__ = ["Assumption", "Certificate", "Status", "certify", "status_from_assumptions"]
 
 Status = Literal["exact", "certified", "certified_conditional", "heuristic", "pending"]
 Bound = Literal["none", "a_priori", "a_posteriori", "capped", "trajectory"]
@@ -95,7 +95,7 @@ def certificate_limitations(
     )
 
 
-def status_of(
+def status_from_assumptions(
     assumptions: Sequence[Assumption],
     *,
     adaptive: bool = False,
@@ -151,7 +151,7 @@ class Certificate:
         bound: Source of that bound: ``none``, ``a_priori`` (public constants only),
             ``a_posteriori`` (the measured residual), ``capped`` (the residual, checked
             against a public bound) or ``trajectory`` (see
-            ``accounting.bounds.trajectory``).
+            ``accounting.bounds.rewind_sensitivity``).
         noise_std: Standard deviation of the noise per coordinate.
         noise_mode: ``simulated`` noise is drawn from the seed; ``secure`` noise comes
             from the operating system, so the run is not reproducible.
@@ -238,7 +238,7 @@ class Certificate:
             value = getattr(self, filled + name)
             if value is not None:
                 check_scale(**{filled + name: value})
-        best = status_of(self.assumptions, exact=self.status == "exact")
+        best = status_from_assumptions(self.assumptions, exact=self.status == "exact")
         if claimed and _RANK[self.status] > _RANK[best]:
             raise InvalidArgumentError(
                 f"status: must be at most {best!r} with these assumptions, got "
@@ -302,14 +302,16 @@ class Certificate:
         privacy = (
             "" if self.epsilon is None else f", ε={self.epsilon:g}, δ={self.delta:g}"
         )
-        return validate.clean(
+        return validate.strip_control_chars(
             f"Certificate({self.status}{privacy}, {self.scope}; {self.method} on "
             f"{self.request_id})"
         )
 
     def __str__(self) -> str:
         """Return the full certificate as text, including its limitations."""
-        return "\n".join(validate.clean(line) for line in self._format_lines())
+        return "\n".join(
+            validate.strip_control_chars(line) for line in self._format_lines()
+        )
 
     def _repr_html_(self) -> str:
         """Return the same text as escaped HTML, for notebooks."""
@@ -341,7 +343,8 @@ class Certificate:
         except SENSELESS as error:
             raise StoreCorruptError(
                 "certificate.json: must be a certificate of format 1 or 2, got: "
-                f"{validate.clean(str(error))[:200]}; restore it from a copy"
+                f"{validate.strip_control_chars(str(error))[:200]}; restore it from a "
+                "copy"
             ) from error
 
     def _check_noise(self) -> None:
@@ -476,7 +479,7 @@ def certify(
         records only whether it held; see ``accounting.evidence`` for the values.
     """
     assumptions = [redact_assumption(each) for each in assumptions]
-    status = status_of(
+    status = status_from_assumptions(
         assumptions, adaptive=adaptive, kept_state=kept_state, exact=exact
     )
     reasons = [
@@ -588,7 +591,7 @@ def _read_fields(text: str) -> dict[str, Any]:
         )
     record["assumptions"] = [Assumption(**given) for given in record["assumptions"]]
     if version == 1:
-        record = without_evidence(record)
+        record = strip_measured_values(record)
     return {
         name: tuple(value) if isinstance(value, list) else value
         for name, value in record.items()

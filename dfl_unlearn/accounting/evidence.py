@@ -78,7 +78,7 @@ class Evidence:
             note = f" ({a.note})" if a.note else ""
             lines.append(f"    - {a.name} = {value}{note}")
         lines += [f"    - {note}" for note in self.notes]
-        return "\n".join(validate.clean(line) for line in lines)
+        return "\n".join(validate.strip_control_chars(line) for line in lines)
 
     def _repr_html_(self) -> str:
         """Return the same text as a collapsed HTML block, for notebooks."""
@@ -107,7 +107,8 @@ class Evidence:
         except (LookupError, TypeError, ValueError) as error:
             raise StoreCorruptError(
                 "evidence.json: must be evidence of format 1, got: "
-                f"{validate.clean(str(error))[:200]}; restore it from a copy"
+                f"{validate.strip_control_chars(str(error))[:200]}; restore it from a "
+                "copy"
             ) from error
 
 
@@ -123,7 +124,7 @@ def redact_assumption(assumption: Assumption) -> Assumption:
     return replace(assumption, value="held" if held else "missed", source="set")
 
 
-def without_evidence(record: dict[str, Any]) -> dict[str, Any]:
+def strip_measured_values(record: dict[str, Any]) -> dict[str, Any]:
     """Remove the measured values from a parsed certificate of format 1."""
     return {
         **record,

@@ -159,7 +159,7 @@ def gaussian_noise_std(
             lambda scale: _rdp_epsilon(scale, delta) <= epsilon
         )
     else:
-        std = sensitivity * _analytic_scale(float(epsilon), float(delta))
+        std = sensitivity * _analytic_noise_multiplier(float(epsilon), float(delta))
         while std < math.inf and gaussian_delta(sensitivity / std, epsilon) > delta:
             std = max(std * (1 + _STEP), math.nextafter(std, math.inf))
     if not math.isfinite(std):
@@ -202,7 +202,7 @@ def _rdp_epsilon(scale: float, delta: float) -> float:
 
 
 @lru_cache(maxsize=1024)
-def _analytic_scale(epsilon: float, delta: float) -> float:
+def _analytic_noise_multiplier(epsilon: float, delta: float) -> float:
     return _smallest_noise_multiplier(
         lambda scale: gaussian_delta(1 / scale, epsilon) <= delta
     )

@@ -37,7 +37,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
+from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
 from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS
 from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 
@@ -65,7 +65,7 @@ def group_curve(
         [0.51, 5.51]
     """
     validate.integer(at_least=1, size=size)
-    one = curve_of(mechanism, orders)
+    one = rdp_curve_of(mechanism, orders)
     if size == 1:
         return one
     if one.gaussian_like:

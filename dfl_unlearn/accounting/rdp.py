@@ -52,7 +52,7 @@ __all__ = [
     "DEFAULT_ORDERS",
     "EpsilonResult",
     "RdpCurve",
-    "curve_of",
+    "rdp_curve_of",
     "rdp_gaussian",
     "rdp_sampled_gaussian",
     "rdp_to_delta",
@@ -350,7 +350,7 @@ class RdpCurve:
         )
 
 
-def curve_of(
+def rdp_curve_of(
     mechanism: Mechanism, orders: Sequence[float] = DEFAULT_ORDERS
 ) -> RdpCurve:
     """Return the RDP curve of a mechanism, composed over all its steps.
@@ -395,12 +395,12 @@ def _as_orders(orders: Sequence[float]) -> tuple[float, ...]:
         alpha = tuple(float(order) for order in orders)
     except (TypeError, ValueError) as error:
         raise InvalidTypeError(
-            f"orders: must be numbers, got {validate.show(orders)}"
+            f"orders: must be numbers, got {validate.safe_repr(orders)}"
         ) from error
     ok = bool(alpha) and all(1 < order < math.inf for order in alpha)
     if not ok or any(b <= a for a, b in pairwise(alpha)):
         raise InvalidArgumentError(
             "orders: must be strictly increasing finite numbers above 1, "
-            f"got {validate.show(alpha)}; use DEFAULT_ORDERS"
+            f"got {validate.safe_repr(alpha)}; use DEFAULT_ORDERS"
         )
     return alpha

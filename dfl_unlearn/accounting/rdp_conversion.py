@@ -155,7 +155,7 @@ def _validate_rdp_arrays(
     if not ((alpha > 1).all() and (v >= 0).all()):  # False for NaN too
         raise NumericalError(
             "values: must be at least 0 at orders above 1, got "
-            f"{validate.show(v.tolist())}; a curve with NaN or negative values "
+            f"{validate.safe_repr(v.tolist())}; a curve with NaN or negative values "
             "proves nothing"
         )
     return alpha, v

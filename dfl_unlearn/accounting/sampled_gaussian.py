@@ -73,7 +73,7 @@ def rdp_sampled_gaussian(
     if alpha.ndim != 1 or not ((alpha > 1) & (alpha < np.inf)).all():
         raise InvalidArgumentError(
             "orders: must be a list of finite numbers above 1, "
-            f"got {validate.show(orders)}; use DEFAULT_ORDERS"
+            f"got {validate.safe_repr(orders)}; use DEFAULT_ORDERS"
         )
     validate.number(
         error=InvalidPrivacyParameterError, at_least=0, at_most=1, rate=rate

@@ -7,7 +7,7 @@ from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dfl_unlearn._core.validate import clean, show
+from dfl_unlearn._core.validate import safe_repr, strip_control_chars
 from dfl_unlearn.cli.output import (
     common,
     display_path,
@@ -16,8 +16,8 @@ from dfl_unlearn.cli.output import (
     print_block,
     print_error,
     print_info,
-    print_location,
     print_result,
+    print_results_path,
 )
 from dfl_unlearn.errors import InputFileError
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.run import TrainedRun
     from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
     from dfl_unlearn.experiment import Experiment
-    from dfl_unlearn.experiment.trials import Refusal
+    from dfl_unlearn.experiment.run_unlearning import Refusal
     from dfl_unlearn.unlearning.contracts import Outcome
 
 
@@ -93,7 +93,7 @@ def run_and_print(
     experiment = replace(experiment, execution=execution)
     tell: Callable[[str], None] | None = None
     if not common.quiet:
-        tell = lambda line: print_error(f"... {clean(line)}")  # noqa: E731
+        tell = lambda line: print_error(f"... {strip_control_chars(line)}")  # noqa: E731
     refusals: list[Refusal] = []
     if how is None:
         how = lambda one, **more: run_experiment(one, common.runs, **more)  # noqa: E731
@@ -129,7 +129,7 @@ def run_and_print(
     if finale is not None:
         finale()
     _print_next_steps(trained, outcomes)
-    print_location(trained.folder, page=experiment.report.html)
+    print_results_path(trained.folder, page=experiment.report.html)
     exit_if_rejected(refusals)
 
 
@@ -182,17 +182,17 @@ def _print_next_steps(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
     )
 
 
-def build_from_arguments(kind: Any, fields: Sequence[str] | None, name: str) -> Any:
+def build_protocol_or_method(kind: Any, fields: Sequence[str] | None, name: str) -> Any:
     """Build a protocol or method from ``field=value`` arguments."""
-    from dfl_unlearn._core.dataclass_parsing import read_strict
+    from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
     from dfl_unlearn._core.files.config_file import parse_override
-    from dfl_unlearn.experiment import override
+    from dfl_unlearn.experiment import set_nested_value
     from dfl_unlearn.unlearning.protocol_json import REGISTRIES
 
     given: dict[str, Any] = {}
     for text in fields or ():
-        override(given, *parse_override(text))
-    return read_strict(kind, given, name, registries=REGISTRIES)
+        set_nested_value(given, *parse_override(text))
+    return parse_dataclass_strict(kind, given, name, registries=REGISTRIES)
 
 
 def exit_if_rejected(refusals: "Sequence[Refusal]") -> None:
@@ -214,13 +214,13 @@ def find_run_folder(name: str, *, apps: bool = False) -> Path:
         refused = not apps and (folder / "app.json").is_file()
     except OSError as error:
         raise InputFileError(
-            f"{show(name)}: must be a run's name or folder, got {cause(error)}; see "
-            "the runs folder for names"
+            f"{safe_repr(name)}: must be a run's name or folder, got {cause(error)}; "
+            "see the runs folder for names"
         ) from error
     if refused:
         raise InputFileError(
-            f"{show(name)}: must be a simulator run, got a Flower app's run, which "
-            "only 'report' opens; to forget a peer there, run 'dfl-unlearn flower "
-            "APP --forget-peer PEER'"
+            f"{safe_repr(name)}: must be a simulator run, got a Flower app's run, "
+            "which only 'report' opens; to forget a peer there, run 'dfl-unlearn "
+            "flower APP --forget-peer PEER'"
         )
     return folder

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dfl_unlearn._core.validate import clean
+from dfl_unlearn._core.validate import strip_control_chars
 
 if TYPE_CHECKING:
     from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
@@ -42,7 +42,7 @@ class SanitizingFormatter(logging.Formatter):
 
 def clean_lines(text: str) -> str:
     """Return text without control characters except line ends."""
-    return "\n".join(clean(line) for line in text.split("\n"))
+    return "\n".join(strip_control_chars(line) for line in text.split("\n"))
 
 
 @contextmanager
@@ -58,7 +58,7 @@ def logs_to_stderr() -> Iterator[None]:
     before = warnings.showwarning
 
     def show(message: Any, category: type[Warning], *where: Any, **more: Any) -> None:
-        print_error(f"warning: {clean(str(message))}")
+        print_error(f"warning: {strip_control_chars(str(message))}")
 
     warnings.showwarning = show
     try:
@@ -137,7 +137,7 @@ def print_block(lines: Sequence[str]) -> None:
         print_info(line)
 
 
-def print_location(folder: Path, *, page: bool = False) -> None:
+def print_results_path(folder: Path, *, page: bool = False) -> None:
     """Print a command's last line, the location of its results."""
     more = f"; open {display_path(folder / 'report.html')}" if page else ""
     print_info(f"Results are in {display_path(folder)}{more}")

@@ -44,8 +44,8 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
     names = [one.request_id or str(at + 1) for at, one in enumerate(requests)]
     if len(set(names)) < len(names):
         raise InvalidForgetSetError(
-            f"request_id: must be unique, got {validate.show(names)}; leave it out or "
-            "choose others"
+            f"request_id: must be unique, got {validate.safe_repr(names)}; leave it "
+            "out or choose others"
         )
     chosen = np.zeros(len(data.store), dtype=np.bool_)
     for one in requests:

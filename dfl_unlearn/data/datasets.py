@@ -38,7 +38,7 @@ class Dataset:
             without looking at the data, or None. uint8 images always have the bound 1.
         norm_bound: Likewise, a public bound on the norm of every sample, or None.
         condition: The assumption that sample-level guarantees make about preprocessing
-            constants (see ``scaling_assumption``), or None.
+            constants (see ``standardization_assumption``), or None.
         labels_counted: Whether ``num_classes`` was inferred from the labels.
         classes: The original label of each class; None if the labels are class indices.
         owner: Peer of each training sample, int64, shape ``(R,)``; None leaves the
@@ -72,7 +72,7 @@ class Dataset:
         validate.integer(num_classes=self.num_classes, at_least=0)
         validate.of_type(str, name=self.name, source=self.source, sha256=self.sha256)
         if self.num_classes:
-            self._number_classes()
+            self._renumber_classes()
         if not self.sha256:
             object.__setattr__(self, "sha256", _hash_batches(self.train, self.test))
 
@@ -116,7 +116,7 @@ class Dataset:
             **{"source": "rows of your own", **options},
         )
 
-    def _number_classes(self) -> None:
+    def _renumber_classes(self) -> None:
         """Map labels such as 1..C to 0..C-1 if unambiguous; see ``data.labels``."""
         parts = {"train": self.train, "test": self.test}
         labels, known = encode_labels(
@@ -134,7 +134,7 @@ class Dataset:
             object.__setattr__(self, "labels_counted", True)
 
 
-def scaling_assumption(rows: str) -> Assumption:
+def standardization_assumption(rows: str) -> Assumption:
     """Return the assumption needed if features are standardised with the data.
 
     A forgotten sample that contributed to the means and standard deviations still
@@ -156,8 +156,8 @@ datasets: Registry[Dataset] = Registry(
     packages=(
         "dfl_unlearn.data.datasets",
         "dfl_unlearn.data.formats.array_files",
-        "dfl_unlearn.data.formats.vision",
-        "dfl_unlearn.data.formats.parquet",
+        "dfl_unlearn.data.formats.mnist_cifar",
+        "dfl_unlearn.data.formats.parquet_images",
         "dfl_unlearn.data.formats.labelled_table",
     ),
 )
@@ -234,7 +234,7 @@ def breast_cancer(*, statistics: Literal["test", "train"] = "test") -> Dataset:
         name="breast-cancer",
         source="scikit-learn: Breast Cancer Wisconsin (Diagnostic) (W. Wolberg, "
         "O. Mangasarian, N. Street and W. Street, 1993, UCI)",
-        condition=scaling_assumption("the training rows")
+        condition=standardization_assumption("the training rows")
         if statistics == "train"
         else None,
     )
@@ -273,7 +273,10 @@ def breast_cancer_unit(*, statistics: Literal["all", "test"] = "test") -> Datase
         "O. Mangasarian, N. Street and W. Street, 1993, UCI), rows of norm 1",
     )
     return replace(
-        made, condition=scaling_assumption("all rows") if statistics == "all" else None
+        made,
+        condition=standardization_assumption("all rows")
+        if statistics == "all"
+        else None,
     )
 
 

@@ -24,7 +24,7 @@ Rows = int | Literal["all"] | None
 _log = logging.getLogger(__name__)
 
 
-def evaluation_size(rows: int, peers: int, most: Rows = None) -> int:
+def num_test_samples_used(rows: int, peers: int, most: Rows = None) -> int:
     """Return how many of ``rows`` test samples are used with this many peers."""
     if most == "all":
         return rows
@@ -33,7 +33,7 @@ def evaluation_size(rows: int, peers: int, most: Rows = None) -> int:
 
 def describe_test_subset(rows: int, peers: int, most: Rows = None) -> str:
     """Describe the test subset, or return "" if the full test set is used."""
-    count = evaluation_size(rows, peers, most)
+    count = num_test_samples_used(rows, peers, most)
     return "" if count == rows else f"measured on {count:,} of {rows:,} test samples"
 
 
@@ -44,7 +44,7 @@ def subsample_test_set(
 
     ``most`` overrides the size derived from the number of peers.
     """
-    rows, count = len(batch), evaluation_size(len(batch), peers, most)
+    rows, count = len(batch), num_test_samples_used(len(batch), peers, most)
     if count == rows:
         return batch
     _log.info(

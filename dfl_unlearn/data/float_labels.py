@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.data.peers import PeerData
 
 
-def integer_targets(data: "PeerData") -> tuple[int, ...]:
+def distinct_integer_targets(data: "PeerData") -> tuple[int, ...]:
     """Return the sorted distinct regression targets if all are integers, else ()."""
     if data.num_classes:
         return ()

@@ -134,7 +134,7 @@ class ForgetRequest:
         ):
             raise InvalidForgetSetError(
                 "peers: must be ascending without duplicates, got "
-                f"{validate.show(self.peers)}; sort them"
+                f"{validate.safe_repr(self.peers)}; sort them"
             )
         self._check_kind()
         for peer, rows in zip(self.peers, self.items, strict=False):
@@ -159,13 +159,13 @@ class ForgetRequest:
         if self.coalesced and (self.kind != "samples" or not self.items):
             raise InvalidArgumentError(
                 "coalesced: must be left out unless the kind is 'samples' with items, "
-                f"got {validate.show(self.coalesced)} with kind {self.kind!r}; use "
-                "coalesce"
+                f"got {validate.safe_repr(self.coalesced)} with kind {self.kind!r}; "
+                "use coalesce"
             )
         if self.kind != "class" and len(self.peers) != 1 and not self.coalesced:
             raise InvalidForgetSetError(
                 f"peers: must be one peer for kind {self.kind!r}, got "
-                f"{validate.show(self.peers)}; send one request per peer"
+                f"{validate.safe_repr(self.peers)}; send one request per peer"
             )
         if self.kind == "samples" and not self.items and self.fraction is None:
             raise InvalidArgumentError(
@@ -183,9 +183,9 @@ class ForgetRequest:
                 f"{len(self.items)} for {len(self.peers)} peers of kind "
                 f"{self.kind!r}; use the constructors"
             )
-        self._check_graph()
+        self._check_graph_fields()
 
-    def _check_graph(self) -> None:
+    def _check_graph_fields(self) -> None:
         """Check the fields of graph requests."""
         validate.of_type(tuple, edges=self.edges)
         needs_nodes = self.kind in ("nodes", "node_features", "subgraph")
@@ -193,19 +193,19 @@ class ForgetRequest:
         if self.about_graph and bool(self.items) != needs_nodes:
             raise InvalidArgumentError(
                 f"items: must be {'given' if needs_nodes else 'left out'} for kind "
-                f"{self.kind!r}, got {validate.show(self.items)}; use "
+                f"{self.kind!r}, got {validate.safe_repr(self.items)}; use "
                 "ForgetRequest.graph"
             )
         if bool(self.edges) != needs_edges:
             raise InvalidArgumentError(
                 f"edges: must be {'given' if needs_edges else 'left out'} for kind "
-                f"{self.kind!r}, got {validate.show(self.edges)}; use "
+                f"{self.kind!r}, got {validate.safe_repr(self.edges)}; use "
                 "ForgetRequest.graph"
             )
         if self.edges != sorted_edges(self.edges):
             raise InvalidForgetSetError(
                 "edges: must be ascending pairs (u, v) with u < v, got "
-                f"{validate.show(self.edges)}; use ForgetRequest.graph"
+                f"{validate.safe_repr(self.edges)}; use ForgetRequest.graph"
             )
         if self.feature_dims is None:
             return
@@ -410,7 +410,7 @@ class ForgetRequest:
         Raises:
             InvalidArgumentError: If the owners are not known yet.
         """
-        self._check_no_names()
+        self._reject_named_owners()
         if not self.peers:
             raise InvalidArgumentError(
                 "request: must be resolved before it has a requester, got "
@@ -463,8 +463,9 @@ class ForgetRequest:
             )
             if number in owners:
                 raise InvalidForgetSetError(
-                    f"peers: must be different, got {validate.show(owners[number])} "
-                    f"and {validate.show(peer)}, which are both peer {number}; leave "
+                    "peers: must be different, got "
+                    f"{validate.safe_repr(owners[number])} and "
+                    f"{validate.safe_repr(peer)}, which are both peer {number}; leave "
                     "one out"
                 )
             owners[number] = peer
@@ -502,7 +503,7 @@ class ForgetRequest:
     def _resolve_and_validate(self, data: "PeerData") -> "ForgetRequest":
         """Do the work of ``resolve``, without its cache."""
         kind = self.row_kind
-        self._check_no_names()
+        self._reject_named_owners()
         for peer in self.peers:
             data.check_peer(peer)
         resolved = self._select_forget_set(data) if not self.is_resolved else self
@@ -570,12 +571,12 @@ class ForgetRequest:
             )
         return cast(RowKind, self.kind)
 
-    def _check_no_names(self) -> None:
+    def _reject_named_owners(self) -> None:
         """Reject owners given by name, which the data cannot resolve."""
         if self.names:
             raise InvalidArgumentError(
                 f"request: must name its peers by number here, got "
-                f"{validate.show(self.names[0])}; call "
+                f"{validate.safe_repr(self.names[0])}; call "
                 "request.numbered(run.topology.labels) first"
             )
 
@@ -653,8 +654,8 @@ def sorted_indices(peer: int | str, indices: Iterable[Any]) -> tuple[int, ...]:
     for row in rows:
         if isinstance(row, bool) or not isinstance(row, numbers.Integral):
             raise InvalidForgetSetError(
-                f"indices: must be integers, got {validate.show(row)} for peer "
-                f"{validate.show(peer)}; count its samples from 0"
+                f"indices: must be integers, got {validate.safe_repr(row)} for peer "
+                f"{validate.safe_repr(peer)}; count its samples from 0"
             )
     return tuple(sorted(int(row) for row in rows))
 
@@ -672,7 +673,7 @@ def sorted_edges(edges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
             for end in ends
         ):
             raise InvalidForgetSetError(
-                f"edges: must be pairs of nodes, got {validate.show(edge)}; count "
+                f"edges: must be pairs of nodes, got {validate.safe_repr(edge)}; count "
                 "nodes from 0"
             )
         u, v = sorted(int(end) for end in ends)
@@ -709,8 +710,8 @@ def _check_indices(peer: int, rows: object) -> None:
             )
     if ordered != rows:
         raise InvalidForgetSetError(
-            f"items: must be ascending, got {validate.show(rows)} for peer {peer}; "
-            "sort them"
+            f"items: must be ascending, got {validate.safe_repr(rows)} for peer "
+            f"{peer}; sort them"
         )
 
 
@@ -760,7 +761,7 @@ def describe_request(request: ForgetRequest, labels: Sequence[str]) -> str:
 
 def _format_request_call(request: ForgetRequest) -> str:
     """Format a request as its constructor call, abbreviating long lists."""
-    owners = [validate.show(peer) for peer in request.peers]
+    owners = [validate.safe_repr(peer) for peer in request.peers]
     owner = owners[0] if owners else ""
     if request.is_nothing:
         name, given = "nothing", []
@@ -785,7 +786,7 @@ def _format_request_call(request: ForgetRequest) -> str:
     for option, default in _OPTIONS.items():
         value = getattr(request, option)
         if value != default:
-            given.append(f"{option}={validate.show(value)}")
+            given.append(f"{option}={validate.safe_repr(value)}")
     return f"ForgetRequest.{name}({', '.join(given)})"
 
 

@@ -16,7 +16,7 @@ from dfl_unlearn.data.formats.in_memory import (
     RawSamples,
     align_parts,
     concat_parts,
-    is_table,
+    is_dataframe_or_series,
     read_samples,
 )
 from dfl_unlearn.data.labels import Value, encode_labels
@@ -51,7 +51,9 @@ def assemble_peer_data(
 
     The arguments are those of ``PeerData.from_tensors``.
     """
-    if isinstance(peers, Dataset | DataLoader | TensorBatch) or is_table(peers):
+    if isinstance(peers, Dataset | DataLoader | TensorBatch) or is_dataframe_or_series(
+        peers
+    ):
         raise DataError(
             "peers: must be a list with the samples of each peer, got one "
             f"{type(peers).__name__}; split it with torch.utils.data.random_split, or "
@@ -147,7 +149,7 @@ def _is_per_peer_list(test: Any) -> bool:
         or (
             isinstance(each, tuple | list)
             and len(each) == 2
-            and (is_table(each[0]) or getattr(each[0], "ndim", 0) >= 2)
+            and (is_dataframe_or_series(each[0]) or getattr(each[0], "ndim", 0) >= 2)
         )
         for each in test
     )
@@ -165,7 +167,7 @@ def _order_test_sets(
             other = sorted(map(str, set(tests) ^ set(names)))
             raise DataError(
                 "tests: must have the peers' names, each once, got others: "
-                f"{validate.show(other)}; name one test set per peer"
+                f"{validate.safe_repr(other)}; name one test set per peer"
             )
         return [tests[name] for name in names]
     validate.of_type((list, tuple), tests=tests)

@@ -82,9 +82,9 @@ def encode_labels(
         first = texts.index(not texts[0])
         raise DataError(
             f"{record(first, 0)}: labels must be of one kind, got "
-            f"{validate.show(_to_python_label(parts[first][0]))} and "
-            f"{validate.show(_to_python_label(parts[0][0]))}; use only strings or only "
-            "numbers"
+            f"{validate.safe_repr(_to_python_label(parts[first][0]))} and "
+            f"{validate.safe_repr(_to_python_label(parts[0][0]))}; use only strings or "
+            "only numbers"
         )
     stated = None if classes is None else _validate_classes(classes, num_classes)
     if all(texts) and parts:
@@ -166,16 +166,17 @@ def _validate_classes(
     if len(kinds) > 1 or not kinds <= {int, str}:
         raise InvalidArgumentError(
             "classes: must be all integers or all strings, got "
-            f"{validate.show(values)}; write them as they appear in the labels"
+            f"{validate.safe_repr(values)}; write them as they appear in the labels"
         )
     if len(set(values)) < len(values) or len(values) < 2:
         raise InvalidArgumentError(
-            f"classes: must be at least 2 different ones, got {validate.show(values)}"
+            "classes: must be at least 2 different ones, got "
+            f"{validate.safe_repr(values)}"
         )
     if num_classes not in (None, len(values)):
         raise InvalidArgumentError(
             f"num_classes: must be {len(values)}, the number of classes that are "
-            f"named, got {validate.show(num_classes)}; leave it out"
+            f"named, got {validate.safe_repr(num_classes)}; leave it out"
         )
     return values
 
@@ -222,7 +223,7 @@ def _warn_if_categorical(parts: Sequence[Tensor]) -> None:
         _LOG.warning(
             "labels: %s are floating-point numbers and are treated as regression "
             "targets; for classes give num_classes=%d, or integer labels",
-            validate.show(tuple(present.tolist())),
+            validate.safe_repr(tuple(present.tolist())),
             implied_num_classes(present) if values is None else len(values),
         )
 
@@ -279,7 +280,7 @@ def _encode_string_labels(
     if num_classes == 0:
         raise DataError(
             f"{record(0, 0)}: label of a regression must be a number, got "
-            f"{validate.show(present[0])}; leave num_classes out for classes"
+            f"{validate.safe_repr(present[0])}; leave num_classes out for classes"
         )
     values = tuple(present) if stated is None else stated
     if stated is None and num_classes not in (None, len(values)):
@@ -291,8 +292,9 @@ def _encode_string_labels(
         _check_class_count(len(values))
         if len(values) < 2:
             raise DataError(
-                f"labels: must be of at least 2 classes, got {validate.show(values)} "
-                "alone; name all classes with classes=(...)"
+                "labels: must be of at least 2 classes, got "
+                f"{validate.safe_repr(values)} alone; name all classes with "
+                "classes=(...)"
             )
         _log_label_mapping(values)
         warn_similar_names("labels", values)
@@ -322,9 +324,10 @@ def _map_to_classes(
         if (out < 0).any():
             row = int(np.argmin(out))
             raise DataError(
-                f"{record(at, row)}: label must be one of {validate.show(values)}, got "
-                f"{validate.show(_to_python_label(array[row]))}; correct it, or name "
-                "it among the classes"
+                f"{record(at, row)}: label must be one of "
+                f"{validate.safe_repr(values)}, got "
+                f"{validate.safe_repr(_to_python_label(array[row]))}; correct it, or "
+                "name it among the classes"
             )
         mapped.append(torch.from_numpy(out))
     return mapped
@@ -368,7 +371,8 @@ def _has_unlabelled_marker(values: tuple[Value, ...]) -> bool:
 def _log_label_mapping(values: tuple[Value, ...]) -> None:
     """Log the label-to-class mapping; as a warning if it renumbers integers."""
     told = ", ".join(
-        f"{validate.show(value)} is class {k}" for k, value in enumerate(values[:10])
+        f"{validate.safe_repr(value)} is class {k}"
+        for k, value in enumerate(values[:10])
     )
     if len(values) > 10:
         told += f", ... ({len(values)} classes)"
@@ -392,8 +396,8 @@ def warn_similar_names(what: str, names: Sequence[Value]) -> None:
                 "%s: %s and %s are treated as different; spell them identically if "
                 "they are the same",
                 what,
-                validate.show(other),
-                validate.show(name),
+                validate.safe_repr(other),
+                validate.safe_repr(name),
             )
 
 
@@ -406,7 +410,7 @@ def _warn_missing_classes(present: NDArray[np.int64], count: int) -> None:
             ", ".join(map(str, missing[:10].tolist())),
             count,
             count,
-            validate.show(tuple(present.tolist())),
+            validate.safe_repr(tuple(present.tolist())),
         )
 
 
@@ -424,5 +428,5 @@ def _warn_test_only_classes(
         _LOG.warning(
             "labels: the test set has class %s, which no peer has; no model can "
             "learn it",
-            ", ".join(validate.show(name) for name in names[:10]),
+            ", ".join(validate.safe_repr(name) for name in names[:10]),
         )

@@ -11,7 +11,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import DataError
 
 
-def check_bounds(
+def check_samples_within_bounds(
     batches: dict[str, TensorBatch],
     feature_bound: float | None,
     norm_bound: float | None,

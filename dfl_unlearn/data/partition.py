@@ -42,11 +42,11 @@ def split(
         if key in options:
             raise InvalidArgumentError(
                 f"{name}: option {key!r} must be left out, got "
-                f"{validate.show(options[key])}; it comes from the data"
+                f"{validate.safe_repr(options[key])}; it comes from the data"
             )
     built = partitions.build(name, labels=labels, n=n, rng=rng, **options)
     parts = tuple(np.asarray(part) for part in built)
-    detail = ", ".join(f"{key}={validate.show(options[key])}" for key in options)
+    detail = ", ".join(f"{key}={validate.safe_repr(options[key])}" for key in options)
     words = name.replace("-", " ").capitalize() + (f" {detail}" if detail else "")
     if len(parts) != n:
         raise DataError(
@@ -196,7 +196,7 @@ def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Pa
         if not _is_integer(size) or size < 1:
             raise DataError(
                 f"by-size: sizes[{peer}] must be an integer >= 1, got "
-                f"{validate.show(size)}; every peer needs a sample"
+                f"{validate.safe_repr(size)}; every peer needs a sample"
             )
     total = int(sum(sizes))
     if total > len(labels):
@@ -231,18 +231,18 @@ def lists(
         if not isinstance(rows, list | tuple | range | np.ndarray):
             raise DataError(
                 f"lists[{peer}]: must be a list of sample indices, got "
-                f"{validate.show(rows)}; give one list per peer"
+                f"{validate.safe_repr(rows)}; give one list per peer"
             )
         for row in rows:
             if not _is_integer(row):
                 raise DataError(
                     f"lists[{peer}]: must hold sample indices, got "
-                    f"{validate.show(row)}; count the samples from 0"
+                    f"{validate.safe_repr(row)}; count the samples from 0"
                 )
             if not 0 <= int(row) < len(labels):
                 raise DataError(
                     f"lists[{peer}]: indices must be in 0..{len(labels) - 1}, got "
-                    f"{validate.show(int(row))}; the dataset has {len(labels)}"
+                    f"{validate.safe_repr(int(row))}; the dataset has {len(labels)}"
                 )
     return _sort_parts(lists)
 

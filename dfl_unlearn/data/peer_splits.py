@@ -30,12 +30,12 @@ def samples_by_peer(
     if partition != "iid" or options:
         raise InvalidArgumentError(
             "partition: must be omitted if the samples are already assigned to "
-            f"peers, got {validate.show(partition)}; omit the peer column to "
+            f"peers, got {validate.safe_repr(partition)}; omit the peer column to "
             "partition them"
         )
     held = int(dataset.owner.max()) + 1
     if held != peers:
-        names = validate.show(dataset.peer_names)
+        names = validate.safe_repr(dataset.peer_names)
         raise DataError(
             f"peers: must be {held}, the number of peers in the data, got {peers}; "
             f"the data names {names}: use a topology of {held} peers"

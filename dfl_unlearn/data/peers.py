@@ -28,7 +28,7 @@ from dfl_unlearn.data.formats.texts import earliest_date
 from dfl_unlearn.data.from_peer_arrays import assemble_peer_data
 from dfl_unlearn.data.labels import Value, infer_classes, unique_labels
 from dfl_unlearn.data.norm_bounds import (
-    check_bounds,
+    check_samples_within_bounds,
     max_squared_norm,
     squared_norm_bound,
 )
@@ -135,7 +135,7 @@ class PeerData:
         task = f"{self.num_classes} classes" if self.num_classes else "regression"
         own = "" if self.own_tests is None else " and each peer's own"
         lost = f", {gone} forgotten" if gone else ""
-        return validate.clean(
+        return validate.strip_control_chars(
             f"PeerData({self.name}: {self.n} peers, {int(rows.sum())} samples "
             f"({int(rows.min())} to {int(rows.max())} per peer{lost}), "
             f"{len(self.test)} test samples{own}, {task})"
@@ -190,8 +190,8 @@ class PeerData:
             dataset = datasets.build(dataset, **(dataset_options or {}))
         elif dataset_options:
             raise InvalidArgumentError(
-                "dataset_options: must be empty for a dataset that is already "
-                f"loaded, got {validate.show(dict(dataset_options))}; give its name"
+                "dataset_options: must be empty for a dataset that is already loaded, "
+                f"got {validate.safe_repr(dict(dataset_options))}; give its name"
             )
         validate.of_type(Dataset, dataset=dataset)
         data = cls._from_dataset(dataset, peers, partition, seed, options, recipe)
@@ -270,7 +270,7 @@ class PeerData:
                 observed values.
             norm_bound: Public bound on the norm of every sample, or None.
             condition: The assumption needed if preprocessing used statistics of these
-                samples; see ``scaling_assumption`` in ``data.datasets``.
+                samples; see ``standardization_assumption`` in ``data.datasets``.
 
         Returns:
             The peers' data; ``origin`` numbers the samples in the order given.
@@ -546,8 +546,9 @@ class PeerData:
             known = range(self.num_classes)
         if isinstance(label, bool) or label not in known:
             raise InvalidArgumentError(
-                f"class: must be one of {validate.show(tuple(known[:20]))}, got "
-                f"{validate.show(label)}; give the class as it appears in the labels"
+                f"class: must be one of {validate.safe_repr(tuple(known[:20]))}, got "
+                f"{validate.safe_repr(label)}; give the class as it appears in the "
+                "labels"
             )
         return known.index(label)
 
@@ -683,8 +684,8 @@ class PeerData:
         validate.integer(peer=peer)
         if not 0 <= peer < self.n:
             raise UnknownPeerError(
-                f"peer: must be in 0..{self.n - 1}, got {validate.show(peer)}; this "
-                f"network has {self.n} peers"
+                f"peer: must be in 0..{self.n - 1}, got {validate.safe_repr(peer)}; "
+                f"this network has {self.n} peers"
             )
 
 
@@ -700,7 +701,7 @@ def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
         other = sorted(set(known) ^ set(wanted)) or wanted
         raise DataError(
             "names: must be the peers' names, each once, got a difference in "
-            f"{validate.show(other[:10])}; use the same names in the data and the "
+            f"{validate.safe_repr(other[:10])}; use the same names in the data and the "
             "topology"
         )
     place = {name: peer for peer, name in enumerate(known)}
@@ -725,7 +726,7 @@ def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
     )
 
 
-def count_shared_names(data: PeerData, names: Sequence[str]) -> int:
+def count_matching_peer_names(data: PeerData, names: Sequence[str]) -> int:
     """Return how many of the peers' names occur in ``names``."""
     if data.peer_names is None:
         return 0
@@ -749,15 +750,15 @@ def check_data(data: PeerData) -> None:
             "class has nothing to learn"
         )
     rows = len(data.store)
-    _check_index("offsets", data.offsets, np.int64, None)
-    _check_index("origin", data.origin, np.int64, rows)
+    _check_1d_array("offsets", data.offsets, np.int64, None)
+    _check_1d_array("origin", data.origin, np.int64, rows)
     if data.dropped is not None:
-        _check_index("dropped", data.dropped, np.bool_, rows)
+        _check_1d_array("dropped", data.dropped, np.bool_, rows)
     if len(data.offsets) < 2 or data.offsets[0] != 0 or data.offsets[-1] != rows:
         raise DataError(
             f"offsets: must run from 0 to {rows} (the samples in the store) with one "
             "entry more than there are peers, got "
-            f"{validate.show(data.offsets.tolist())}; build it with "
+            f"{validate.safe_repr(data.offsets.tolist())}; build it with "
             "PeerData.from_tensors"
         )
     short = np.flatnonzero(np.diff(data.offsets) < 1)
@@ -775,7 +776,7 @@ def check_data(data: PeerData) -> None:
     _check_test_set(data, "test", data.test)
     _check_tuple_fields(data)
     own = {f"tests[{i}]": each for i, each in enumerate(data.own_tests or ())}
-    check_bounds(
+    check_samples_within_bounds(
         {"store": data.store, "test": data.test, **own},
         data.feature_bound,
         data.norm_bound,
@@ -806,7 +807,7 @@ def _check_tuple_fields(data: PeerData) -> None:
         if not isinstance(held, tuple) or len(held) != needed:
             raise DataError(
                 f"{name}: must be a tuple of {needed} entries, got "
-                f"{validate.show(held)}; build it with PeerData.from_tensors"
+                f"{validate.safe_repr(held)}; build it with PeerData.from_tensors"
             )
     for i, batch in enumerate(data.own_tests or ()):
         validate.of_type(TensorBatch, own_tests=batch)
@@ -818,7 +819,7 @@ def _check_tuple_fields(data: PeerData) -> None:
         _check_test_set(data, f"tests[{i}]", batch)
 
 
-def _check_index(
+def _check_1d_array(
     name: str, array: object, dtype: type[np.generic], length: int | None
 ) -> None:
     if not isinstance(array, np.ndarray):

@@ -71,7 +71,7 @@ def mislabelled(
         InvalidArgumentError: Unless exactly one of ``fraction`` and ``rows`` is given.
         DataError: If the labels are not classes.
     """
-    _check_classes(data)
+    _require_classification(data)
     peer = _resolve_peer(data, peer)
     request = ForgetRequest.samples(
         peer=peer, indices=rows, fraction=fraction, seed=seed, reason="mislabel"
@@ -134,7 +134,7 @@ def backdoored(
             f"{'texts' if data.texts else 'features'}; plant it in images, and call "
             "with_features afterwards"
         )
-    _check_classes(data)
+    _require_classification(data)
     validate.integer(target=target, at_least=0, at_most=data.num_classes - 1)
     peer = _resolve_peer(data, peer)
     if (fraction is None) == (rows is None):
@@ -214,7 +214,7 @@ def _with_poisoned_store(
     )
 
 
-def _check_classes(data: "PeerData") -> None:
+def _require_classification(data: "PeerData") -> None:
     if not data.num_classes:
         raise DataError(
             "data: labels must be classes to be poisoned, got a regression "

@@ -16,7 +16,7 @@ from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 
 if TYPE_CHECKING:
-    from dfl_unlearn.engine.rounds.recorder import Recorder
+    from dfl_unlearn.engine.rounds.round_recorder import Recorder
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +77,7 @@ class Backend(Protocol):
         ...
 
 
-def glance(backend: Backend) -> PeerState:
+def peek_state(backend: Backend) -> PeerState:
     """Return the state of all peers, valid only until the next round.
 
     A backend can avoid the copy made by ``gather`` by defining a method ``glance``. The

@@ -68,7 +68,7 @@ class DelayedStatusWriter:
 
 def _write_status(line: str) -> None:
     if sys.stderr is not None:
-        sys.stderr.write(f"... {validate.clean(line)}\n")
+        sys.stderr.write(f"... {validate.strip_control_chars(line)}\n")
         sys.stderr.flush()
 
 

@@ -372,11 +372,11 @@ class SimulationConfig:
         if self.local_layers and self.private is not None:
             raise InvalidArgumentError(
                 "local_layers: must be empty with private training, got "
-                f"{validate.show(self.local_layers)}; its privacy accounting covers "
-                "entire models"
+                f"{validate.safe_repr(self.local_layers)}; its privacy accounting "
+                "covers entire models"
             )
         if self.faults:
-            check_faults(self.faults, self)
+            check_trainer_supports_faults(self.faults, self)
 
     @property
     def private(self) -> PrivateSteps | None:
@@ -525,7 +525,7 @@ def _check_ray_address(address: str, engine: str) -> None:
         )
 
 
-def check_faults(plan: FaultPlan, config: SimulationConfig) -> None:
+def check_trainer_supports_faults(plan: FaultPlan, config: SimulationConfig) -> None:
     """Reject a fault plan under which the trainer would be incorrect."""
     if config.trainer.form == "gradient_tracking" and not plan.keeps_mean:
         reasons = "; ".join(plan.breaks(config.trainer))

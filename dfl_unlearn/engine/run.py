@@ -26,15 +26,19 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.events.scheduler import SentMessage, plan_rounds
 from dfl_unlearn.engine.events.traffic import Traffic, count_traffic
 from dfl_unlearn.engine.failures.realization import FaultRealization
-from dfl_unlearn.engine.inputs import coerce_labels, match_peer_names, network_after
 from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.match_inputs import (
+    coerce_labels,
+    match_peer_names,
+    topology_after_request,
+)
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Guard, Transport
 from dfl_unlearn.engine.personal_state import Personal
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.rounds.history import History, local_test_scores
+from dfl_unlearn.engine.rounds.evaluation_history import History, local_test_scores
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
@@ -46,8 +50,8 @@ from dfl_unlearn.errors import (
     NumericalError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.topology.schedules import schedules
@@ -253,7 +257,7 @@ class TrainedRun:
             UnsupportedRequestError: If the peer is to leave a network with faults or a
                 schedule.
         """
-        return network_after(self.topology, self.config, request)
+        return topology_after_request(self.topology, self.config, request)
 
     def conditions(
         self, request: ForgetRequest, *, start: bool = True, steps: bool = True
@@ -455,7 +459,7 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
     if data.classes is not None and not isinstance(data.classes[0], str):
         facts["data"] += (
             f"; classes 0 to {data.num_classes - 1} are the labels "
-            f"{validate.show(data.classes)}"
+            f"{validate.safe_repr(data.classes)}"
         )
     if run.model.replaced:
         facts["model"] += f", {len(run.model.replaced)} batch normalizations replaced"
@@ -468,7 +472,7 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         facts["forgotten"] = _format_requests(run)
     if run.folder is not None:
         facts["folder"] = str(run.folder)
-    return {key: validate.clean(text) for key, text in facts.items()}
+    return {key: validate.strip_control_chars(text) for key, text in facts.items()}
 
 
 def describe_scoring(run: TrainedRun) -> str:

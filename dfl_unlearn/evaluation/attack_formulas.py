@@ -18,7 +18,7 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 __all__ = [
     "auc",
-    "balanced_accuracy",
+    "best_balanced_accuracy",
     "entropy",
     "jensen_shannon",
     "kullback_leibler",
@@ -137,7 +137,7 @@ def tpr_at_fpr(members: ArrayLike, nonmembers: ArrayLike, fpr: float) -> Floats:
     return np.asarray((inside > outside[..., allowed, None]).mean(axis=-1))
 
 
-def balanced_accuracy(members: ArrayLike, nonmembers: ArrayLike) -> float:
+def best_balanced_accuracy(members: ArrayLike, nonmembers: ArrayLike) -> float:
     """Return the highest balanced accuracy over all thresholds.
 
     Args:

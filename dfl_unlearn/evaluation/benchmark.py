@@ -142,7 +142,7 @@ class Comparison:
         """
         rows: list[Row] = []
         warnings: list[str] = []
-        for setting, of_method in _group_lines(self.lines).items():
+        for setting, of_method in _group_by_setting_method_seed(self.lines).items():
             found = [
                 _summarize_method(of_method[method], of_method["retrain"])
                 for method in (*CONTROLS, *(m for m in of_method if m not in CONTROLS))
@@ -203,8 +203,8 @@ class Comparison:
                 return row
         raise InvalidArgumentError(
             "setting, method: must be in the table, got "
-            f"{validate.show((setting, method))}; it has "
-            f"{validate.show([(row.setting, row.method) for row in self.rows])}"
+            f"{validate.safe_repr((setting, method))}; it has "
+            f"{validate.safe_repr([(row.setting, row.method) for row in self.rows])}"
         )
 
     def __str__(self) -> str:
@@ -229,7 +229,9 @@ class Comparison:
                 ).rstrip()
                 for line in cells
             ]
-            blocks.append("\n".join([f"{setting}, {_format_set_count(rows)}", *text]))
+            blocks.append(
+                "\n".join([f"{setting}, {_format_forget_set_count(rows)}", *text])
+            )
         warned = "\n".join(f"! {warning}" for warning in self.warnings)
         return "\n\n".join([*blocks, warned] if warned else blocks) or "no lines"
 
@@ -246,7 +248,9 @@ def compare(lines: Iterable[Line]) -> Comparison:
     return Comparison(lines=tuple(lines))
 
 
-def _group_lines(lines: Iterable[Line]) -> dict[str, dict[str, dict[int, Line]]]:
+def _group_by_setting_method_seed(
+    lines: Iterable[Line],
+) -> dict[str, dict[str, dict[int, Line]]]:
     """Return setting -> method -> seed -> line."""
     groups: dict[str, dict[str, dict[int, Line]]] = {}
     for line in lines:
@@ -359,7 +363,7 @@ def _metric_names(lines: Iterable[Line]) -> tuple[str, ...]:
     return (*MINIMUM, *(name for name in others if name not in MINIMUM))
 
 
-def _format_set_count(rows: Sequence[Row]) -> str:
+def _format_forget_set_count(rows: Sequence[Row]) -> str:
     counts = sorted({row.sets for row in rows})
     return f"{' to '.join(map(str, counts[:: len(counts) - 1 or 1]))} forget sets"
 
@@ -384,4 +388,4 @@ def _format_cells(row: Row, names: Sequence[str]) -> tuple[str, ...]:
     cells += [f"{100 * x:.2f}" for x in (row.gap, row.paired_gap, row.std)]
     cells += [f"{row.seconds:.2f}", f"{row.sample_gradients:,.0f}"]
     cells += [f"{row.to_retrain:.3g}", claim, "; ".join(row.reasons) or "-"]
-    return tuple(validate.clean(cell) for cell in cells)
+    return tuple(validate.strip_control_chars(cell) for cell in cells)

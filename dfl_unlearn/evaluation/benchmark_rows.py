@@ -192,7 +192,7 @@ def read_lines(path: str | Path) -> tuple[Line, ...]:
     if header != (*_BEFORE, *names, *_AFTER):
         raise InvalidArgumentError(
             f"path: must be a table of lines with the columns {', '.join(_BEFORE)}, "
-            f"metrics, {', '.join(_AFTER)}, got {validate.show(header)}; write it "
+            f"metrics, {', '.join(_AFTER)}, got {validate.safe_repr(header)}; write it "
             "with write_lines"
         )
     found = []

@@ -21,7 +21,7 @@ from torch.nn.functional import linear
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn._core.peer_names import peer_labels
-from dfl_unlearn.data.evaluation_subset import evaluation_size, subsample_test_set
+from dfl_unlearn.data.evaluation_subset import num_test_samples_used, subsample_test_set
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData, TensorBatch
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
@@ -34,7 +34,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.metrics import SETS, Metric, MetricInfo, SetName, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
-from dfl_unlearn.evaluation.provenance import describe_origin
+from dfl_unlearn.evaluation.table_settings import describe_replicate_settings
 from dfl_unlearn.evaluation.tables.columns import validate_row
 from dfl_unlearn.evaluation.tables.metric_table import (
     COLUMNS,
@@ -172,8 +172,8 @@ class EvaluationView:
         """Return the view of an outcome, with the unlearned models selected."""
         run = outcome.run
         return cls(
-            before=_with_personal_changes(run.state, run.personal),
-            after=_with_personal_changes(outcome.state, outcome.personal),
+            before=_with_personalized_params(run.state, run.personal),
+            after=_with_personalized_params(outcome.state, outcome.personal),
             reference=outcome.reference.state if outcome.reference else None,
             model=run.model,
             data=run.data,
@@ -217,12 +217,12 @@ class EvaluationView:
         """
         if world == self.world:
             return self
-        if world not in self._worlds:
-            self._worlds[world] = replace(self, world=world)
-        return self._worlds[world]
+        if world not in self._cached_views:
+            self._cached_views[world] = replace(self, world=world)
+        return self._cached_views[world]
 
     @cached_property
-    def _worlds(self) -> dict[World, "EvaluationView"]:
+    def _cached_views(self) -> dict[World, "EvaluationView"]:
         return {}
 
     def only(self, peer: int) -> "EvaluationView":
@@ -463,7 +463,7 @@ class EvaluationView:
         if name == "forget":
             return np.flatnonzero(gone)
         kept = np.flatnonzero(self.data.keep & ~gone)
-        most = evaluation_size(RETAIN_ROWS, self.data.n)
+        most = num_test_samples_used(RETAIN_ROWS, self.data.n)
         if len(kept) > most:
             kept = kept[np.arange(most) * len(kept) // most]
         return kept
@@ -574,7 +574,7 @@ def _evaluate_view(
         raise MissingInputError(_NO_REFERENCE)
     default = metrics == "default"
     if default:
-        names = _default_names()
+        names = _default_metric_names()
     else:
         names = [metrics] if isinstance(metrics, str) else list(metrics)
     needed = set() if default else set(names)
@@ -600,7 +600,7 @@ def _evaluate_view(
     return ResultsTable._from_validated(row for found in rows.values() for row in found)
 
 
-def _with_personal_changes(state: PeerState, personal: Personal) -> PeerState:
+def _with_personalized_params(state: PeerState, personal: Personal) -> PeerState:
     params = personalized_params(state.params, personal)
     return state if params is state.params else replace(state, params=params)
 
@@ -617,7 +617,7 @@ def _row_templates(view: EvaluationView) -> tuple[Row, list[Row]]:
         "hop": NETWORK,
         "seed": run.config.seed,
         "settings": format_settings(outcome.protocol),
-        "run": describe_origin(run, view.request),
+        "run": describe_replicate_settings(run, view.request),
     }
     hops = [NETWORK] * view.n  # an empty request has no requester
     if not view.request.is_nothing:
@@ -670,7 +670,7 @@ def _compute_metric(view: EvaluationView, name: str) -> Tensor:
     return values.detach().double().contiguous()
 
 
-def _default_names() -> list[str]:
+def _default_metric_names() -> list[str]:
     """Return the default metrics: those of all models first, then by set and name."""
 
     def key(name: str) -> tuple[bool, int, str]:

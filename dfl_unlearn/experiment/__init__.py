@@ -5,21 +5,21 @@ with all defaults filled in, and ``run_experiment`` executes it. Every error tha
 detected without training is raised before anything is written.
 """
 
-from dfl_unlearn.experiment.components import (
-    build_parts,
+from dfl_unlearn.experiment.build_components import (
+    build_topology_data_model,
     check_requests,
     resolved_requests,
 )
 from dfl_unlearn.experiment.config_files import (
     FORMAT,
+    experiment_from_dict,
     load_experiment,
-    read_experiment,
     read_stored_experiment,
     to_config,
 )
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.demo import DEMO
-from dfl_unlearn.experiment.overrides import override
+from dfl_unlearn.experiment.overrides import set_nested_value
 from dfl_unlearn.experiment.runner import (
     resume_experiment,
     run_experiment,
@@ -31,15 +31,15 @@ __all__ = [
     "DEMO",
     "FORMAT",
     "Experiment",
-    "build_parts",
+    "build_topology_data_model",
     "check_requests",
+    "experiment_from_dict",
     "load_experiment",
-    "override",
-    "read_experiment",
     "read_stored_experiment",
     "resolved_requests",
     "resume_experiment",
     "run_experiment",
+    "set_nested_value",
     "stored_callbacks",
     "to_config",
     "unfinished_experiment",

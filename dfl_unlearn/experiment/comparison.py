@@ -16,7 +16,7 @@ from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.evaluation.metrics import metrics as registered
-from dfl_unlearn.experiment.trials import Refusal, run_trials
+from dfl_unlearn.experiment.run_unlearning import Refusal, run_trials
 from dfl_unlearn.reporting.results.protocol_comparison import (
     ComparisonTable,
     Row,
@@ -97,7 +97,7 @@ class ProtocolComparison(ResultsView):
                 raise refusal.error
         raise UnknownNameError(
             f"name: must be one of {', '.join(map(repr, self.labels))}, got "
-            f"{validate.show(name)}; all outcomes are in .outcomes"
+            f"{validate.safe_repr(name)}; all outcomes are in .outcomes"
         )
 
     def to_frame(self) -> "pd.DataFrame":

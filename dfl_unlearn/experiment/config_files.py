@@ -7,13 +7,16 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dataclass_parsing import declared_settings, read_strict
+from dfl_unlearn._core.dataclass_parsing import (
+    declared_settings,
+    parse_dataclass_strict,
+)
 from dfl_unlearn._core.files.config_file import parse_override, read_config_file
 from dfl_unlearn._core.stored_fields import (
     MEANT,
+    settings_to_dicts,
     stored_fields,
     stored_options,
-    to_tables,
 )
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.extractors.interface import FeatureOptions
@@ -27,9 +30,9 @@ from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import (
     ConfigError,
 )
-from dfl_unlearn.experiment.components import build_parts
+from dfl_unlearn.experiment.build_components import build_topology_data_model
 from dfl_unlearn.experiment.definition import Experiment
-from dfl_unlearn.experiment.overrides import override
+from dfl_unlearn.experiment.overrides import set_nested_value
 from dfl_unlearn.experiment.schema import (
     DataSection,
     GraphForm,
@@ -79,7 +82,7 @@ def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experime
     """
     table = read_config_file(path)
     if "sweep" in table:
-        where = validate.clean(Path(path).name)
+        where = validate.strip_control_chars(Path(path).name)
         raise ConfigError(
             f"{where}: must be one experiment, got a sweep; run it with: dfl-unlearn "
             f"sweep {where}, or remove its table [sweep]"
@@ -88,16 +91,16 @@ def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experime
         table = {"format": FORMAT, **table}  # stored by a run; 0.1.0 wrote no format
     for text in overrides:
         keys, value = parse_override(text)
-        override(table, keys, value)
-    return read_experiment(table, Path(path).name)
+        set_nested_value(table, keys, value)
+    return experiment_from_dict(table, Path(path).name)
 
 
 def read_stored_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     """Build a stored experiment, with the defaults of the version that wrote it."""
-    return read_experiment({"format": FORMAT, **table}, where)
+    return experiment_from_dict({"format": FORMAT, **table}, where)
 
 
-def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
+def experiment_from_dict(table: Mapping[str, Any], where: str = "") -> Experiment:
     """Build an experiment from plain tables; see ``load_experiment``.
 
     Args:
@@ -116,7 +119,7 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     elif _is_head_with_default_trainer(table):
         table = {**table, "training": {"converge": True, **table.get("training", {})}}
     if isinstance(table.get("training"), dict) and "converge" in table["training"]:
-        table = _expand_converge(table, where)
+        table = _expand_converge_setting(table, where)
     # Omitted sections are read too, so that all defaults are filled in.
     table = {
         "topology": {"use": "ring", "n": 8},
@@ -145,8 +148,10 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
             fields = {k: v for k, v in topology.items() if k not in ("use", "mixing")}
             del table["topology"]
             graph = TopologySection(use=name, mixing=mixing, fields=fields)
-        elif _is_graph(name):
-            form = read_strict(GraphForm, table.pop("topology"), where, path="topology")
+        elif _is_pinned_or_file_graph(name):
+            form = parse_dataclass_strict(
+                GraphForm, table.pop("topology"), where, path="topology"
+            )
             graph = form.build()
     requests = table.get("forget")
     if isinstance(requests, list):
@@ -154,7 +159,7 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
             {"seed": seed, **r} if isinstance(r, dict) and "fraction" in r else r
             for r in requests
         ]
-    experiment = read_strict(
+    experiment = parse_dataclass_strict(
         Experiment, table, where, registries=_REGISTRIES, forms=_FORMS
     )
     if experiment.model.use == "ridge-head":
@@ -165,8 +170,8 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
 
 
 def to_config(experiment: Experiment) -> dict[str, Any]:
-    """Serialize an experiment to plain tables; the inverse of ``read_experiment``."""
-    tables = to_tables(
+    """Convert an experiment to tables; the inverse of ``experiment_from_dict``."""
+    tables = settings_to_dicts(
         experiment,
         _REGISTRIES.values(),
         entries=_serialized_fields,
@@ -182,23 +187,23 @@ def _is_head_with_default_trainer(table: Mapping[str, Any]) -> bool:
     return usual and isinstance(model, dict) and model.get("use") in _HEADS
 
 
-def _expand_converge(table: Mapping[str, Any], where: str) -> dict[str, Any]:
+def _expand_converge_setting(table: Mapping[str, Any], where: str) -> dict[str, Any]:
     """Expand ``training.converge`` into settings; explicit keys take precedence."""
     given = dict(table["training"])
     asked = given.pop("converge")
     if not isinstance(asked, bool):
         raise ConfigError(
-            f"training.converge: must be true or false, got {validate.show(asked)}"
+            f"training.converge: must be true or false, got {validate.safe_repr(asked)}"
         )
     plain = {**table, "training": given}
     if not asked:
         return plain
-    experiment = read_experiment(
+    experiment = experiment_from_dict(
         {**table, "training": {**given, "converge": False}}, where
     )
-    _, data, model = build_parts(_small_proxy(experiment))
+    _, data, model = build_topology_data_model(_small_proxy_dataset(experiment))
     config = converging(data, model, rounds=given.get("rounds"))
-    chosen = to_tables(config, _REGISTRIES.values())
+    chosen = settings_to_dicts(config, _REGISTRIES.values())
     own = given.get("local", {})
     local = chosen["local"]
     # Defaults chosen for one optimizer or schedule do not apply to another.
@@ -214,7 +219,7 @@ def _expand_converge(table: Mapping[str, Any], where: str) -> dict[str, Any]:
     return {**table, "training": {**kept, **given, "local": {**local, **own}}}
 
 
-def _small_proxy(experiment: Experiment) -> Experiment:
+def _small_proxy_dataset(experiment: Experiment) -> Experiment:
     """Return a small proxy of a large dataset with the same shapes and bounds."""
     source = experiment.data
     if source.use not in ("mnist", "cifar10"):
@@ -238,11 +243,11 @@ def _with_legacy_defaults(table: Mapping[str, Any], where: str) -> dict[str, Any
     if table["format"] != FORMAT:
         raise ConfigError(
             f"{where or 'experiment'}: format must be {FORMAT}, got "
-            f"{validate.show(table['format'])}; read it with the version that wrote "
-            "it, or omit format in a file that you wrote"
+            f"{validate.safe_repr(table['format'])}; read it with the version that "
+            "wrote it, or omit format in a file that you wrote"
         )
     topology, data = found.get("topology"), found.get("data")
-    if isinstance(topology, dict) and _is_graph(topology.get("use")):
+    if isinstance(topology, dict) and _is_pinned_or_file_graph(topology.get("use")):
         found["topology"] = {**MEANT.get("GraphForm", {}), **topology}
     if isinstance(data, dict):
         meant = MEANT.get(f"datasets {data.get('use')}", {})
@@ -254,7 +259,7 @@ def _with_legacy_defaults(table: Mapping[str, Any], where: str) -> dict[str, Any
     return found
 
 
-def _is_graph(name: object) -> bool:
+def _is_pinned_or_file_graph(name: object) -> bool:
     """Return whether a topology name refers to a pinned graph or a graph file."""
     if not isinstance(name, str) or name in topologies:
         return False

@@ -13,7 +13,7 @@ from dfl_unlearn.topology.generators import topologies
 _INDEX = re.compile(r"[0-9]{1,9}")
 
 
-def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
+def set_nested_value(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
     """Set the entry at ``keys`` in nested tables, in place; lists are indexed from 0.
 
     Missing tables along the path are created.
@@ -22,7 +22,7 @@ def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
         ConfigError: If a key leads into a scalar, or an index is out of range.
     """
     at: Any = table
-    path = validate.clean(".".join(keys))[:200]
+    path = validate.strip_control_chars(".".join(keys))[:200]
     for depth, key in enumerate(keys):
         last = depth == len(keys) - 1
         if isinstance(at, dict) and _INDEX.fullmatch(key) and key not in at:
@@ -37,19 +37,19 @@ def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
                     first = ".".join((*keys[:depth], "0", *keys[depth:]))
                     remedy = (
                         "list entries are numbered, as in "
-                        f"{validate.clean(first)[:200]}"
+                        f"{validate.strip_control_chars(first)[:200]}"
                     )
                 raise ConfigError(
                     f"{path}: must be an index below {len(at)} at "
-                    f"{validate.show(key)}; {remedy}"
+                    f"{validate.safe_repr(key)}; {remedy}"
                 )
             index: Any = int(key)
         elif isinstance(at, dict):
             index = key
         else:
             raise ConfigError(
-                f"{path}: must lead to a table before {validate.show(key)}, got "
-                f"{validate.show(at)}"
+                f"{path}: must lead to a table before {validate.safe_repr(key)}, got "
+                f"{validate.safe_repr(at)}"
             )
         if not last:
             at = at.setdefault(index, {}) if isinstance(at, dict) else at[index]

@@ -12,34 +12,37 @@ from dfl_unlearn.data.evaluation_subset import describe_test_subset
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED, describe_scoring
+from dfl_unlearn.engine.scoring.sampled_estimate import (
+    ESTIMATED,
+    scoring_numerics_entries,
+)
 from dfl_unlearn.engine.training.loop import TrainingPlan
-from dfl_unlearn.engine.training.memory import large_allowed
+from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
 from dfl_unlearn.errors import (
     InputFileError,
     RefusedError,
 )
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.view import evaluate_each
-from dfl_unlearn.experiment.components import (
-    build_parts,
+from dfl_unlearn.experiment.build_components import (
+    build_topology_data_model,
     check_requests,
     resolved_requests,
 )
 from dfl_unlearn.experiment.config_files import read_stored_experiment, to_config
 from dfl_unlearn.experiment.definition import Experiment
-from dfl_unlearn.experiment.trials import Refusal, run_trials, write_results
+from dfl_unlearn.experiment.run_unlearning import Refusal, run_trials, write_results
 from dfl_unlearn.reporting.tensorboard import TensorBoard, check_installed
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.run_io import read_manifest, read_parts
+from dfl_unlearn.simulation.folder.run_io import read_manifest, read_topology_data_model
 from dfl_unlearn.simulation.simulator import (
     kept_open,
     plan_training,
     resume,
     run_training,
 )
-from dfl_unlearn.simulation.training_cache.index import TrainingIndex
-from dfl_unlearn.simulation.training_cache.reuse import train_cached
+from dfl_unlearn.simulation.training_cache.reuse_training import train_cached
+from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.unlearning.contracts import Outcome
 
 if TYPE_CHECKING:
@@ -78,7 +81,9 @@ def run_experiment(
         The run, the outcomes, and one table of metrics per outcome.
     """
     occasion = None if index is None else index.occasion
-    parts = build_parts(experiment, max_graph_mb=max_graph_mb, occasion=occasion)
+    parts = build_topology_data_model(
+        experiment, max_graph_mb=max_graph_mb, occasion=occasion
+    )
     plan = plan_training(*parts, experiment.training, experiment.execution)
     check_requests(experiment, *parts)
     if experiment.report.tensorboard:
@@ -137,9 +142,11 @@ def resume_experiment(
         experiment = replace(experiment, execution=execution)
     if run_folder.path("manifest.json").is_file():
         # The input files may have changed since; ``resume`` validates the stored run.
-        plan = TrainingPlan(*read_parts(run_folder.root), experiment.training)
+        plan = TrainingPlan(
+            *read_topology_data_model(run_folder.root), experiment.training
+        )
     else:
-        parts = build_parts(experiment, max_graph_mb=max_graph_mb)
+        parts = build_topology_data_model(experiment, max_graph_mb=max_graph_mb)
         plan = plan_training(*parts, experiment.training, experiment.execution)
     with run_folder.locked():
         run_folder.remove_leftovers()
@@ -187,7 +194,7 @@ def _run_missing_stages(
     """Execute the stages of an experiment that its folder does not hold yet."""
     tell = tell if tell is not None else _silent
     execution = experiment.execution
-    with kept_open(execution), large_allowed(execution.allow_large):
+    with kept_open(execution), skip_memory_checks(execution.allow_large):
         train = partial(_train_or_resume, experiment, folder, plan, tell)
         if index is None or experiment.report.tensorboard:  # it must observe the rounds
             run = train()
@@ -245,7 +252,7 @@ def _train_or_resume(
     rows = experiment.training.evaluate_rows
     if rows and (part := describe_test_subset(len(data.test), data.n, rows)):
         tell(f"during training, peers are {part}")
-    elif few := describe_scoring(data, experiment.training).get(ESTIMATED):
+    elif few := scoring_numerics_entries(data, experiment.training).get(ESTIMATED):
         tell(f"during training, scores are estimated from {few} test samples")
     return run_training(plan, callbacks, folder.root)
 

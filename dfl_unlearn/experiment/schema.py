@@ -116,7 +116,7 @@ class EvaluationSection:
                 if name not in metrics:
                     raise UnknownNameError(
                         f"metrics: must be among {', '.join(metrics.names())}, got "
-                        f"{validate.show(name)}"
+                        f"{validate.safe_repr(name)}"
                     )
 
 

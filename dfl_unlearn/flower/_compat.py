@@ -28,7 +28,7 @@ _A_YEAR = 365 * 24 * 3600.0  # time to live of a message, in seconds
 
 
 @contextmanager
-def server_identity() -> Iterator[None]:
+def as_server_task() -> Iterator[None]:
     """Temporarily take the server's task identity, which ``Message()`` reads."""
     ours = {"_run_id": RUN, "_task_id": 1, "_node_id": SERVER}
     before = {name: getattr(TaskIdentity, name) for name in ours}
@@ -85,7 +85,7 @@ def intercept_client_wait(refuse: Callable[[], object]) -> Iterator[None]:
 def server_message(
     content: RecordDict, peer: int, *, kind: str = "train", group: str = ""
 ) -> Message:
-    """Return a message from the server to a peer; it needs no ``server_identity``."""
+    """Return a message from the server to a peer; it needs no ``as_server_task``."""
     metadata = Metadata(
         run_id=RUN,
         message_id="",
@@ -105,14 +105,14 @@ def set_message_id(message: Message, name: str) -> None:
     message.metadata.__dict__["_message_id"] = name
 
 
-def has_client_fn(app: ClientApp) -> bool:
+def wraps_numpy_client(app: ClientApp) -> bool:
     """Return whether an app wraps a NumPyClient, whose records have other names."""
     return app._call is not None
 
 
 def has_handler(app: ClientApp, kind: str) -> bool:
     """Return whether a client app has a handler for a message type."""
-    if has_client_fn(app):  # a NumPyClient has no actions
+    if wraps_numpy_client(app):  # a NumPyClient has no actions
         return "." not in kind
     return (kind if "." in kind else f"{kind}.default") in app._registered_funcs
 

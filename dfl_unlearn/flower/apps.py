@@ -16,7 +16,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 from dfl_unlearn._core.files.config_file import read_config_file
-from dfl_unlearn._core.validate import clean, show
+from dfl_unlearn._core.validate import safe_repr, strip_control_chars
 from dfl_unlearn.errors import (
     AppError,
     ConfigError,
@@ -96,13 +96,13 @@ def load_app(
     if not isinstance(given, str | os.PathLike):
         raise InvalidTypeError(
             "app: must be a folder or a pair (ClientApp, ServerApp), got "
-            f"{show(given)}; give what 'flwr run' takes"
+            f"{safe_repr(given)}; give what 'flwr run' takes"
         )
     file = Path(given) / "pyproject.toml"
     if not os.path.isfile(file):
         raise InputFileError(
-            f"app: must be a folder with a pyproject.toml, got {show(str(given))}; "
-            "give what 'flwr run' takes"
+            "app: must be a folder with a pyproject.toml, got "
+            f"{safe_repr(str(given))}; give what 'flwr run' takes"
         )
     project = read_config_file(file)
     flower = _nested_table(project, "tool", "flwr")
@@ -134,8 +134,10 @@ def _component_reference(file: Path, flower: Mapping[str, Any], side: str) -> st
     found = _nested_table(flower, "app", "components").get(f"{side}app")
     if not isinstance(found, str) or not re.fullmatch(r"\w[\w.-]*:[\w.]+", found):
         raise InputFileError(
-            f"{clean(str(file))}: [tool.flwr.app.components] must have {side}app = "
-            f'"module:name", got {"none" if found is None else show(found)}; give the '
+            f"{strip_control_chars(str(file))}: [tool.flwr.app.components] must "
+            f"have {side}app = "
+            f'"module:name", got {"none" if found is None else safe_repr(found)}; '
+            "give the "
             "folder of a Flower app"
         )
     return found
@@ -157,9 +159,9 @@ def _flatten_config(table: Mapping[str, Any], prefix: str = "") -> dict[str, Val
             flat[f"{prefix}{key}"] = value
         else:
             raise ConfigError(
-                f"{clean(f'{prefix}{key}')}: must be a number, a string, true or "
-                f"false, got {show(value)}; Flower's run configuration supports "
-                "nothing else"
+                f"{strip_control_chars(f'{prefix}{key}')}: must be a number, a string, "
+                f"true or false, got {safe_repr(value)}; Flower's run configuration "
+                "supports nothing else"
             )
     return flat
 
@@ -170,13 +172,14 @@ def _check_overrides(
     for key, value in changes.items():
         if key not in defaults:
             raise ConfigError(
-                f"{clean(key)}: must be a key of [tool.flwr.app.config], got none of "
-                f"that name; the app has {clean(', '.join(defaults)) or 'no keys'}"
+                f"{strip_control_chars(key)}: must be a key of [tool.flwr.app.config], "
+                "got none of that name; the app has "
+                f"{strip_control_chars(', '.join(defaults)) or 'no keys'}"
             )
         if isinstance(value, str) and not isinstance(defaults[key], str):
             raise ConfigError(
-                f"{clean(key)}: must be a value like the app's default "
-                f"{str(defaults[key]).lower()}, got the string {show(value)}"
+                f"{strip_control_chars(key)}: must be a value like the app's default "
+                f"{str(defaults[key]).lower()}, got the string {safe_repr(value)}"
             )
 
 
@@ -217,7 +220,7 @@ def _check_module_clash(folder: Path, top: str) -> None:
     place = next(iter(held.get("__path__", ())), held.get("__file__"))
     if place is None or Path(place).parent.resolve() != folder:
         raise AppError(
-            f"app: must have a unique package name, got {show(top)}, which is already "
-            f"imported from {clean(place or 'Python itself')}; rename it, or run each "
-            "app in a separate process"
+            f"app: must have a unique package name, got {safe_repr(top)}, which is "
+            f"already imported from {strip_control_chars(place or 'Python itself')}; "
+            "rename it, or run each app in a separate process"
         )

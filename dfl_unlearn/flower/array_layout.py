@@ -11,7 +11,7 @@ import numpy as np
 from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
-from dfl_unlearn._core.validate import show
+from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.errors import InvalidArgumentError, NumericalError
 
 Arrays = Mapping[str, NDArray[Any]]
@@ -75,7 +75,7 @@ class ArrayLayout:
         if not size:
             raise InvalidArgumentError(
                 "arrays: must hold floating-point numbers for neighbours to average, "
-                f"got none in {show(list(arrays))}; start from the model's weights"
+                f"got none in {safe_repr(list(arrays))}; start from the model's weights"
             )
         return cls(places, size, dtype)
 
@@ -86,7 +86,7 @@ class ArrayLayout:
         if odd := sorted(set(arrays) ^ set(self.places)):
             raise InvalidArgumentError(
                 f"arrays: must have the same names in every message, got "
-                f"{'a new' if odd[0] in arrays else 'no'} {show(odd[0])} from "
+                f"{'a new' if odd[0] in arrays else 'no'} {safe_repr(odd[0])} from "
                 f"{sender}; answer with the arrays that were sent"
             )
         row, counters = np.empty(self.size, self.dtype) if out is None else out, {}
@@ -95,7 +95,7 @@ class ArrayLayout:
             # Some conversions turn a 0-d array into one of length 1.
             if (value.shape or (1,)) != (place.shape or (1,)):
                 raise InvalidArgumentError(
-                    f"arrays: {show(name)} must have the shape {place.shape}, got "
+                    f"arrays: {safe_repr(name)} must have the shape {place.shape}, got "
                     f"{value.shape} from {sender}; give all peers the same model"
                 )
             if place.span is None:
@@ -104,8 +104,8 @@ class ArrayLayout:
             row[place.span] = value.ravel()
             if not np.isfinite(row[place.span]).all():
                 raise NumericalError(
-                    f"arrays: {show(name)} must be finite, got NaN or infinity from "
-                    f"{sender}; lower the app's learning rate"
+                    f"arrays: {safe_repr(name)} must be finite, got NaN or infinity "
+                    f"from {sender}; lower the app's learning rate"
                 )
         return row, counters
 
@@ -131,12 +131,12 @@ def _decode_array(name: str, array: Array) -> NDArray[Any]:
     try:
         value = array.numpy()
     except (TypeError, ValueError, EOFError):
-        got = f"bytes of the kind {show(array.stype)}"
+        got = f"bytes of the kind {safe_repr(array.stype)}"
     else:
         if value.dtype.kind in "fiub":
             return value
         got = str(value.dtype)
     raise InvalidArgumentError(
-        f"arrays: {show(name)} must be a NumPy array of real numbers, got {got}; "
+        f"arrays: {safe_repr(name)} must be a NumPy array of real numbers, got {got}; "
         "neighbours can average nothing else"
     )

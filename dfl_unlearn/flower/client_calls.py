@@ -13,7 +13,7 @@ import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from dfl_unlearn._core.validate import clean, show
+from dfl_unlearn._core.validate import safe_repr, strip_control_chars
 from dfl_unlearn.errors import AppError, InvalidArgumentError
 from dfl_unlearn.flower import _compat
 from dfl_unlearn.rng import RngTree
@@ -90,10 +90,10 @@ def call_client_app(
             format_call_failure(kind, peer, round, summarize_exception(error))
         ) from error
     if not isinstance(reply, Message):
-        got = f"{show(reply)} in place of a Message"
+        got = f"{safe_repr(reply)} in place of a Message"
         raise AppError(format_call_failure(kind, peer, round, got))
     if reply.has_error():
-        got = f"the error {show(reply.error.reason)}"
+        got = f"the error {safe_repr(reply.error.reason)}"
         raise AppError(format_call_failure(kind, peer, round, got))
     return reply.content
 
@@ -101,18 +101,23 @@ def call_client_app(
 def format_call_failure(kind: str, peer: int, round: int, got: str) -> str:
     """Format the ``AppError`` message for a failed call."""
     return (
-        f"app: must answer {show(kind)} at peer {peer} in round {round}, got {got}; "
-        "fix the app"
+        f"app: must answer {safe_repr(kind)} at peer {peer} in round {round}, got "
+        f"{got}; fix the app"
     )
 
 
 def summarize_exception(error: BaseException) -> str:
     """Format an exception as one line, with its last frame outside libraries."""
-    words = clean(" ".join(f"{type(error).__name__}: {error}".split()))[:300]
+    words = strip_control_chars(" ".join(f"{type(error).__name__}: {error}".split()))[
+        :300
+    ]
     ours = (str(Path(__file__).parents[1]), str(Path(traceback.__file__).parent), "<")
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         if "-packages" not in frame.filename and not frame.filename.startswith(ours):
-            return f"{words} ({clean(Path(frame.filename).name)}, line {frame.lineno})"
+            return (
+                f"{words} ({strip_control_chars(Path(frame.filename).name)}, line "
+                f"{frame.lineno})"
+            )
     return words
 
 
@@ -121,7 +126,7 @@ def extract_array_record(content: RecordDict, sender: str) -> tuple[str, ArrayRe
     found = {k: one for k, one in content.items() if isinstance(one, ArrayRecord)}
     if len(found) != 1:
         raise InvalidArgumentError(
-            f"app: must send one ArrayRecord, got {show(list(found))} "
+            f"app: must send one ArrayRecord, got {safe_repr(list(found))} "
             f"from {sender}; put all that neighbours are to average into one"
         )
     return found.popitem()

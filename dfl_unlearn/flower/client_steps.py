@@ -82,7 +82,7 @@ class AppSteps(LocalSteps):
         super().__post_init__()
         if not isinstance(self.app, str) or not re.fullmatch(r"\w[\w.]*:\w+", self.app):
             raise InvalidArgumentError(
-                f"app: must be 'module:name', got {validate.show(self.app)}; copy "
+                f"app: must be 'module:name', got {validate.safe_repr(self.app)}; copy "
                 "clientapp from pyproject.toml, or write '__main__:app' in a script"
             )
         if self.peers is not None:
@@ -94,8 +94,8 @@ class AppSteps(LocalSteps):
             if name not in _DESCRIPTIVE and getattr(self, name) != getattr(plain, name):
                 raise InvalidArgumentError(
                     f"{name}: must stay at its default where an app takes the steps, "
-                    f"got {validate.show(getattr(self, name))}; pass it to the app in "
-                    "config or run_config"
+                    f"got {validate.safe_repr(getattr(self, name))}; pass it to the "
+                    "app in config or run_config"
                 )
         if not isinstance(self.app, _StoredAppName):
             _load_client_app(self.app)
@@ -186,14 +186,14 @@ class _AppCaller:
             _log.warning(
                 "app: wrote %s into context.state, which is empty again at its next "
                 "step; flower.run_app keeps it",
-                validate.show(sorted(written)),
+                validate.safe_repr(sorted(written)),
             )
         return next((v for k, v in figures.items() if "loss" in k.lower()), math.nan)
 
     def _build_content(self, state: Mapping[str, Tensor], t: int) -> RecordDict:
         """Build the message content that Flower sends to this style of client."""
         names = "arrays", "config"
-        if _compat.has_client_fn(self._app):
+        if _compat.wraps_numpy_client(self._app):
             names = "fitins.parameters", "fitins.config"
             state = {str(i): value for i, value in enumerate(state.values())}
         arrays = ArrayRecord({k: Array(value.numpy()) for k, value in state.items()})
@@ -253,13 +253,13 @@ def _load_client_app(name: str) -> ClientApp:
     if isinstance(name, _StoredAppName) and home not in sys.modules:
         raise MissingInputError(
             f"app: must be imported before a stored run trains with it, got the name "
-            f"{validate.show(str(name))} alone; import its module if you trust it"
+            f"{validate.safe_repr(str(name))} alone; import its module if you trust it"
         )
     try:
         module = sys.modules.get(home) or import_module(home)
     except Exception as error:
         raise AppError(
-            f"app: {validate.show(home)} must be importable, got "
+            f"app: {validate.safe_repr(home)} must be importable, got "
             f"{calls.summarize_exception(error)}; install the app by pip install -e "
             "FOLDER"
         ) from error
@@ -267,8 +267,8 @@ def _load_client_app(name: str) -> ClientApp:
     if not isinstance(app, ClientApp):
         got = "nothing" if app is None else f"a {type(app).__name__}"
         raise InvalidArgumentError(
-            f"app: must name a ClientApp, got {got} as {validate.show(str(name))}; "
-            "copy clientapp from pyproject.toml"
+            f"app: must name a ClientApp, got {got} as "
+            f"{validate.safe_repr(str(name))}; copy clientapp from pyproject.toml"
         )
     return app
 
@@ -286,6 +286,6 @@ def _validated_config(name: str, given: Mapping[str, Any]) -> dict[str, Any]:
         if not isinstance(key, str) or not plain or len(set(map(type, values))) > 1:
             raise InvalidArgumentError(
                 f"{name}: must map names to finite numbers, strings or lists of one "
-                f"type, got {validate.show({key: value})}; convert it"
+                f"type, got {validate.safe_repr({key: value})}; convert it"
             )
     return found

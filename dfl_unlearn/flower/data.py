@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.formats.in_memory import is_table
+from dfl_unlearn.data.formats.in_memory import is_dataframe_or_series
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DataError, DataMismatchError, InvalidTypeError
 from dfl_unlearn.flower.client_calls import STATE
@@ -104,5 +104,7 @@ def _is_indexable(rows: Any) -> bool:
 
 def _as_torch_data(rows: Any) -> Any:
     """Wrap another library's dataset in a ``DataLoader``; pass others through."""
-    known = isinstance(rows, Dataset | list | Tensor | np.ndarray) or is_table(rows)
+    known = isinstance(
+        rows, Dataset | list | Tensor | np.ndarray
+    ) or is_dataframe_or_series(rows)
     return DataLoader(rows) if _is_indexable(rows) and not known else rows

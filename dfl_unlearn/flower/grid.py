@@ -40,7 +40,7 @@ class LocalGrid(Grid):
         self._server = threading.current_thread()
         try:
             with (
-                _compat.server_identity(),
+                _compat.as_server_task(),
                 nullcontext() if log else _compat.silence_flower_log(),
                 _compat.freeze_gc(),
                 _compat.intercept_client_wait(self._raise_too_few_clients),

@@ -21,8 +21,13 @@ from dfl_unlearn.flower.client_calls import (
     summarize_exception,
 )
 from dfl_unlearn.flower.grid import LocalGrid
+from dfl_unlearn.flower.peer_clients import (
+    FlowerPeers,
+    Instruction,
+    MixingStep,
+    array_bytes,
+)
 from dfl_unlearn.flower.peer_models import Rows
-from dfl_unlearn.flower.peers import FlowerPeers, Instruction, MixingStep, array_bytes
 from dfl_unlearn.rng import RngTree
 
 

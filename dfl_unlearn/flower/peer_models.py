@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.rounds.gossip import as_csr, mix
-from dfl_unlearn.engine.training.memory import MemoryComponent, MemoryEstimate
+from dfl_unlearn.engine.training.memory_estimate import MemoryComponent, MemoryEstimate
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.flower.array_layout import ArrayLayout, Arrays
 from dfl_unlearn.flower.client_calls import Figures
@@ -105,11 +105,11 @@ class PeerModels:
         self._trained[peer] = counters
         return row
 
-    def discard(self) -> None:
+    def discard_local_updates(self) -> None:
         """Discard the local updates since the last mixing."""
         self._trained = {}
 
-    def adopt(self) -> None:
+    def apply_without_averaging(self) -> None:
         """Apply the local updates without averaging."""
         self.rows = self._collect_local_rows().copy()
 
@@ -148,7 +148,7 @@ class PeerModels:
         return self._local
 
 
-def update_weights(told: Mapping[int, Figures], key: str) -> dict[int, float]:
+def read_update_weights(told: Mapping[int, Figures], key: str) -> dict[int, float]:
     """Return each peer's update weight, read from its metric ``key``."""
     for peer, figures in told.items():
         if not 0 <= figures.get(key, -1) < np.inf:

@@ -30,13 +30,13 @@ from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig, foreign
 from dfl_unlearn.engine.kernels.interface import Kernel, StepRule
 from dfl_unlearn.engine.kernels.proximal import ProximalKernel
 from dfl_unlearn.engine.record.training_record import TrainingRecord
-from dfl_unlearn.engine.rounds.chunks import (
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.peer_chunks import (
     ChunkExecutor,
-    step_slots,
+    local_step_state_names,
     torch_optimizer_slots,
 )
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
-from dfl_unlearn.engine.rounds.recorder import Recorder
+from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
@@ -160,7 +160,9 @@ class FlowerStrategy:
         """Return the trainer that a run folder describes; it cannot train."""
         validate.of_type(str, name=name, settings=settings)
         validate.integer(rounds=rounds, at_least=1)
-        return cls(name=validate.clean(name), settings=settings, rounds=rounds)
+        return cls(
+            name=validate.strip_control_chars(name), settings=settings, rounds=rounds
+        )
 
     @property
     def goes_on(self) -> bool:
@@ -211,13 +213,13 @@ class FlowerStrategy:
             )
         return self._unused
 
-    def _no_gossip(self, *given: Any, **named: Any) -> NoReturn:
+    def _raise_requires_gossip(self, *given: Any, **named: Any) -> NoReturn:
         raise UnsupportedRequestError(
             f"run: must be trained by gossip for this, got a server with {self.name}; "
             "use simulate('server', ...) with peer_weighting='updates'"
         )
 
-    start = before = after = _no_gossip
+    start = before = after = _raise_requires_gossip
 
 
 def _describe_strategy(strategy: Strategy) -> Iterator[str]:
@@ -360,8 +362,9 @@ class _ClientGrid(LocalGrid):
         kinds = sorted({m.metadata.message_type for m in messages})
         if kinds != ["train"] or len(asked) < len(messages):
             raise UnsupportedRequestError(
-                f"strategy: must send one 'train' per client, got {len(messages)} "
-                f"of {validate.show(kinds)} for {len(asked)}; these clients only train"
+                f"strategy: must send one 'train' per client, got {len(messages)} of "
+                f"{validate.safe_repr(kinds)} for {len(asked)}; these clients only "
+                "train"
             )
         replies = {}
         for whole in (chunk for unit in self._work.chunks() for chunk in unit):
@@ -371,7 +374,7 @@ class _ClientGrid(LocalGrid):
             rows = torch.stack(
                 [self.row(calls.extract_array_record(s, "the server")[1]) for s in sent]
             )
-            told = self._work.fresh_round(
+            told = self._work.train_with_fresh_optimizer(
                 self._t, chunk, rows, [*map(_proximal_mu, sent)]
             )
             self.loss[chunk], self.norms[chunk] = told
@@ -397,8 +400,8 @@ def _proximal_mu(content: RecordDict) -> float:
     if unknown := sorted(set(told) - {"server-round", "proximal-mu"}):
         raise UnsupportedRequestError(
             "strategy: must send clients only server-round and proximal-mu, got "
-            f"{validate.show(unknown)}, which they would ignore; set their steps with "
-            "config.local"
+            f"{validate.safe_repr(unknown)}, which they would ignore; set their steps "
+            "with config.local"
         )
     mu = told.get("proximal-mu", 0.0)
     validate.number(proximal_mu=mu, at_least=0)
@@ -414,7 +417,7 @@ class _ClientWork(LocalWork):
         self._proximal = ProximalKernel(super()._build_kernel(data, model, rule))
         return self._proximal
 
-    def fresh_round(
+    def train_with_fresh_optimizer(
         self, t: int, peers: NDArray[np.int64], params: Tensor, mu: Sequence[float]
     ) -> tuple[Any, Any]:
         """Take a chunk's steps in place, and return its losses and norms."""
@@ -428,7 +431,7 @@ class _ClientWork(LocalWork):
         single = torch_optimizer_slots(local)
         slots = {
             name: torch.zeros_like(params[:, :1] if single.get(name) else params)
-            for name in step_slots(local)
+            for name in local_step_state_names(local)
         }
         told = ChunkExecutor(self, peers).steps(t, params, slots)
         return told.loss, told.norms

@@ -11,7 +11,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.validate import show
+from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.errors import AppError, InvalidArgumentError, MissingInputError
 from dfl_unlearn.flower.client_calls import (
     EXAMPLES,
@@ -23,8 +23,8 @@ from dfl_unlearn.flower.client_calls import (
 from dfl_unlearn.flower.peer_models import (
     PeerModels,
     Rows,
+    read_update_weights,
     resolve_schedule,
-    update_weights,
 )
 
 _LOG = logging.getLogger(__name__)
@@ -140,12 +140,12 @@ class Gossip(Strategy):
         """Average between neighbours, and return the mean model and metrics."""
         models, received = self._require_models(), list(replies)
         if not models.rounds:  # all models were equal until now
-            self._number_peers(received)
+            self._order_nodes_by_partition(received)
         answers = self._collect_replies("train", server_round, received)
         for peer, content in answers.items():
             models.receive(peer, extract_array_record(content, f"peer {peer}")[1])
         told = {peer: extract_metrics(content) for peer, content in answers.items()}
-        weights = None if self._key is None else update_weights(told, self._key)
+        weights = None if self._key is None else read_update_weights(told, self._key)
         models.gossip(form=self._form, weights=weights)
         self.trained.append(told)
         self.evaluated.append({})
@@ -190,7 +190,7 @@ class Gossip(Strategy):
             before = nodes
             time.sleep(1)
 
-    def _number_peers(self, replies: Iterable[Message]) -> None:
+    def _order_nodes_by_partition(self, replies: Iterable[Message]) -> None:
         named = {
             extract_metrics(reply.content).get(_PARTITION): reply.metadata.src_node_id
             for reply in replies
@@ -227,7 +227,7 @@ class Gossip(Strategy):
                 continue
             got = "no reply in time"
             if reply is not None:
-                got = show(str(reply.error.reason).strip().rpartition("\n")[2])
+                got = safe_repr(str(reply.error.reason).strip().rpartition("\n")[2])
             words = format_call_failure(kind, peer, round, got)
             if self._strict:
                 raise AppError(f"{words}, or continue with strict=False")

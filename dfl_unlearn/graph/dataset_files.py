@@ -192,8 +192,9 @@ def read_coauthor(
             y = raw["labels"].astype(np.int64)
     except (ValueError, KeyError, OSError) as error:
         raise InputFileError(
-            f"{name}: {validate.clean(str(place / file))} must be the published "
-            f"archive, got {validate.clean(str(error))}; download it again"
+            f"{name}: {validate.strip_control_chars(str(place / file))} must be the "
+            f"published archive, got {validate.strip_control_chars(str(error))}; "
+            "download it again"
         ) from error
     x = csr_array((x > 0).astype(np.float32))
     return RawGraph(x=x, edges=sorted_edges(np.column_stack(links.nonzero())), y=y)
@@ -217,7 +218,8 @@ def _find_dataset_folder(
         )
     raise MissingDataError(
         f"{name}: must have the files of {below}, got none of {', '.join(missing)} in "
-        f"{', '.join(validate.clean(str(place)) for place in places)}; {remedy}"
+        f"{', '.join(validate.strip_control_chars(str(place)) for place in places)}; "
+        f"{remedy}"
     )
 
 
@@ -230,9 +232,9 @@ def _load_verified_file(path: Path) -> Any:
         known = blob.hexdigest() == _PUBMED_FEATURES
     if not known:
         raise UnsafeFormatError(
-            f"{validate.clean(str(path))}: must be the published file, got other "
-            "bytes; files of this kind can run code, so download it again from its "
-            "source"
+            f"{validate.strip_control_chars(str(path))}: must be the published file, "
+            "got other bytes; files of this kind can run code, so download it again "
+            "from its source"
         )
     if path.name.endswith(".index"):
         return np.array(content.split(), dtype=np.int64)

@@ -88,7 +88,7 @@ def load_graph(
     """
     if name not in NAMES:
         raise UnknownNameError(
-            f"name: must be one of {', '.join(NAMES)}, got {validate.show(name)}"
+            f"name: must be one of {', '.join(NAMES)}, got {validate.safe_repr(name)}"
         )
     validate.one_of((None, "own", "identity", "structural"), features=features)
     validate.one_of(("random", "public"), split=split)

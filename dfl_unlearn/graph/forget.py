@@ -142,7 +142,9 @@ class Forgotten:
         task = _build_task(
             trained, self.request, graph, delta, None, trained.ledger.fork()
         )
-        outcome = self.how.unlearn(_as_sample_task(task, self.how, self.method), rng)
+        outcome = self.how.unlearn(
+            _as_single_model_task(task, self.how, self.method), rng
+        )
         return replace(trained, params=outcome.params)
 
 
@@ -267,7 +269,7 @@ def _run_method(
     if GraphData in getattr(method, "data_types", ()):
         _check_supported(method, name, task)
     else:
-        task = _as_sample_task(task, method, name)  # type: ignore[assignment]
+        task = _as_single_model_task(task, method, name)  # type: ignore[assignment]
     outcome: LocalOutcome = method.unlearn(task, rng)
     return outcome
 
@@ -325,7 +327,7 @@ def _check_supported(method: Any, name: str, task: GraphTask) -> None:
         )
 
 
-def _as_sample_task(
+def _as_single_model_task(
     task: GraphTask, method: object, name: str
 ) -> LocalTask[TensorBatch]:
     """Return the task for a single-model method, which sees nodes as samples.

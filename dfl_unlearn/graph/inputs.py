@@ -76,8 +76,9 @@ def from_networkx(
     labels = [_to_python_scalar(graph.nodes[name].get(label)) for name in names]
     if all(each is None for each in labels):
         raise DataError(
-            f"label: must be an attribute of the nodes, got {validate.show(label)}; "
-            f"they have {validate.show(_node_attribute_names(graph))}"
+            "label: must be an attribute of the nodes, got "
+            f"{validate.safe_repr(label)}; they have "
+            f"{validate.safe_repr(_node_attribute_names(graph))}"
         )
     arcs = np.array([(places[u], places[v]) for u, v in graph.edges()], dtype=np.int64)
     parts = [
@@ -201,7 +202,7 @@ def _build_graph(
         val=chosen[1],
         test=chosen[2],
         num_classes=classes,
-        name=validate.clean(name),
+        name=validate.strip_control_chars(name),
         source=said,
     )
 
@@ -213,8 +214,8 @@ def _encode_labels(labels: NDArray[Any]) -> tuple[NDArray[np.int64], int, list[s
         found = set(given) - {None}
     except TypeError:
         raise DataError(
-            f"label: must be one class per node, got {validate.show(given[0])}; name "
-            "the attribute with the classes"
+            f"label: must be one class per node, got {validate.safe_repr(given[0])}; "
+            "name the attribute with the classes"
         ) from None
     if len(found) < 2 or (len(found) > 20 and 2 * len(found) > len(given)):
         raise DataError(
@@ -225,7 +226,7 @@ def _encode_labels(labels: NDArray[Any]) -> tuple[NDArray[np.int64], int, list[s
     numbers = {each: number for number, each in enumerate(order)}
     notes = []
     if order != list(range(len(order))):
-        said = [f"{k} is {validate.show(each)}" for k, each in enumerate(order)]
+        said = [f"{k} is {validate.safe_repr(each)}" for k, each in enumerate(order)]
         if len(said) > _MOST_NAMES:
             said[_MOST_NAMES:] = [f"{len(said) - _MOST_NAMES} more in their order"]
         notes.append(f"classes: {', '.join(said)}")
@@ -298,8 +299,8 @@ def _selected_nodes(
         if all(each is None for each in said):
             raise InvalidArgumentError(
                 f"{part}: must be an attribute of the nodes or their names, got "
-                f"{validate.show(given)}; they have "
-                f"{validate.show(_node_attribute_names(graph))}"
+                f"{validate.safe_repr(given)}; they have "
+                f"{validate.safe_repr(_node_attribute_names(graph))}"
             )
         return _split_mask(
             part, np.array([each or 0 for each in said]), len(said), None
@@ -308,8 +309,8 @@ def _selected_nodes(
     strange = [name for name in names if name not in places]
     if strange:
         raise InvalidArgumentError(
-            f"{part}: must be names of nodes, got {validate.show(strange[0])}; they "
-            "are in list(graph)"
+            f"{part}: must be names of nodes, got {validate.safe_repr(strange[0])}; "
+            "they are in list(graph)"
         )
     found = np.zeros(len(places), dtype=np.bool_)
     found[[places[name] for name in names]] = True
@@ -330,9 +331,9 @@ def _feature_matrix(
             ]
         except (KeyError, ValueError, TypeError):
             raise DataError(
-                f"features: must be numbers at every node, got none in "
-                f"{validate.show(features)} of node {validate.show(name)}; they have "
-                f"{validate.show(_node_attribute_names(graph))}"
+                "features: must be numbers at every node, got none in "
+                f"{validate.safe_repr(features)} of node {validate.safe_repr(name)}; "
+                f"they have {validate.safe_repr(_node_attribute_names(graph))}"
             ) from None
         rows.append(np.concatenate([part.reshape(-1) for part in parts]))
     widths = {len(row) for row in rows}

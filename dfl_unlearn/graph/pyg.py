@@ -16,7 +16,7 @@ from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.graph.evidence.explain import Explanation
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
 from dfl_unlearn.graph.training import TrainedGraph
-from dfl_unlearn.models.modules.initialization import as_global_generator
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
 
 def to_pyg_model(model: GraphModel, params: Tensor) -> nn.Module:
@@ -82,7 +82,7 @@ def gnn_explanations(
                 "return_type": "raw",
             },
         )
-        with as_global_generator(torch.Generator().manual_seed(seed)):
+        with use_as_global_rng(torch.Generator().manual_seed(seed)):
             mask = explainer(
                 features, to_edge_index(graph.edges), index=anchor
             ).edge_mask

@@ -100,7 +100,7 @@ class SparseMatrix:
         return SparseMatrix(self._pattern, self._values * (kept / (1 - rate)))
 
     @cached_property
-    def _picked(self) -> Tensor | None:
+    def _selected_rows(self) -> Tensor | None:
         """The selected row indices if the product is a row selection, else None."""
         rows = np.arange(self.shape[0] + 1)
         single = np.array_equal(self._pattern.offsets.numpy(), rows)
@@ -108,8 +108,8 @@ class SparseMatrix:
 
     def product(self, dense: Tensor) -> Tensor:
         """Return the product with a tensor of shape ``(columns, d)``, in its type."""
-        if self._picked is not None:
-            return dense.index_select(0, self._picked)
+        if self._selected_rows is not None:
+            return dense.index_select(0, self._selected_rows)
         if dense.dtype not in self._typed:
             values = self._values.to(dense.dtype)
             self._typed[dense.dtype] = self._pattern.filled(values)
@@ -229,7 +229,7 @@ class Arcs:
         total = self.into.product(powers)
         return powers.div_(total.index_select(0, self.target))
 
-    def sums(self, values: Tensor, shares: Tensor) -> Tensor:
+    def aggregate_without_autograd(self, values: Tensor, shares: Tensor) -> Tensor:
         """Compute ``aggregate_messages`` without autograd."""
         sent, carried = values.movedim(1, 0).contiguous(), shares.T.contiguous()
         heads = [
@@ -294,7 +294,7 @@ def _save_inputs(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
 class _AggregateMessages(_ArcFunction):
     @staticmethod
     def forward(values: Tensor, shares: Tensor, arcs: Arcs) -> Tensor:
-        return arcs.sums(values, shares)
+        return arcs.aggregate_without_autograd(values, shares)
 
     setup_context = staticmethod(_save_inputs)
 

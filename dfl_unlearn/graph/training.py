@@ -89,9 +89,9 @@ def assign_request_id(trained: "TrainedGraph", request: ForgetRequest) -> Forget
         return replace(request, request_id=f"r{number}")
     if known.get(name, request) != request:
         raise InvalidForgetSetError(
-            f"request_id: must be new for another request, got {validate.show(name)}, "
-            "which an earlier request to this model has; leave it out or choose "
-            "another"
+            "request_id: must be new for another request, got "
+            f"{validate.safe_repr(name)}, which an earlier request to this model has; "
+            "leave it out or choose another"
         )
     return request
 
@@ -345,7 +345,7 @@ def fit(
         _LOG.warning(
             "%s: the training loss rose from %.3g to %.3g in %d epochs; lower the "
             "learning_rate of the recipe's optimizer",
-            validate.clean(model.graph.name),
+            validate.strip_control_chars(model.graph.name),
             first,
             last,
             recipe.epochs,

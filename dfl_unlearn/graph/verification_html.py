@@ -13,8 +13,8 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.files.atomic import write_file
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.graph import verification_plots
-from dfl_unlearn.graph.evidence.attacks import MembershipAttackResult
 from dfl_unlearn.graph.evidence.decision_rules import READABLE
+from dfl_unlearn.graph.evidence.membership_attacks import MembershipAttackResult
 from dfl_unlearn.graph.evidence.retraining_distance import MEASURES, Measured
 from dfl_unlearn.graph.verify import VerificationReport
 from dfl_unlearn.reporting.html.document import static_document
@@ -95,7 +95,7 @@ def verification_page(report: VerificationReport, pictures: dict[str, bytes]) ->
                 "another retrained model; 0 is no closer than before.",
                 ("measure", "description", "before", "after", "retrained", "progress"),
                 [
-                    _measure_cells(name, found)
+                    _table_cells_for_measure(name, found)
                     for name, found in report.measures.items()
                 ],
                 (2, 3, 4, 5),
@@ -121,7 +121,7 @@ def verification_page(report: VerificationReport, pictures: dict[str, bytes]) ->
     return static_document(f"{report.method}: {report.label}", body)
 
 
-def _measure_cells(name: str, found: Measured) -> tuple[object, ...]:
+def _table_cells_for_measure(name: str, found: Measured) -> tuple[object, ...]:
     progress = "undetermined" if found.progress is None else f"{found.progress:.2f}"
     numbers = (f"{value:.3g}" for value in (found.before, found.after, found.floor))
     return name.replace("-", " "), MEASURES[name], *numbers, progress

@@ -35,12 +35,15 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic import write_file
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.graph.data import GraphData
-from dfl_unlearn.graph.evidence.attacks import (
+from dfl_unlearn.graph.evidence.decision_rules import rule_jaccard_distance
+from dfl_unlearn.graph.evidence.membership_attacks import (
     MembershipAttackResult,
     matched_nonmembers,
 )
-from dfl_unlearn.graph.evidence.decision_rules import rule_shift
-from dfl_unlearn.graph.evidence.predictions import ModelEvidence, collect_evidence
+from dfl_unlearn.graph.evidence.outputs_and_explanations import (
+    ModelEvidence,
+    collect_evidence,
+)
 from dfl_unlearn.graph.evidence.retraining_distance import Measured, compare, memory_of
 from dfl_unlearn.graph.forget import Forgotten
 from dfl_unlearn.graph.training import TrainedGraph, train
@@ -260,7 +263,7 @@ class Verifier:
         graph, left = done.before.graph, done.after.graph
         others = [self._processed_cached(done, each, rng) for each in given]
         before = self._processed_cached(done, done.before, rng)
-        anchors = self._sample_anchors(done, rng)
+        anchors = self._sample_forget_set_neighbours(done, rng)
         asked = graph.fingerprint(), done.request
 
         def read(trained: TrainedGraph, where: GraphData, rules: bool) -> ModelEvidence:
@@ -287,7 +290,7 @@ class Verifier:
             for each in (probe if len(strangers) else ())
         ]
         accuracies = [each.accuracy for each in deployed]
-        label, reasons = self._decide_label(measures)
+        label, reasons = self._decide_verdict(measures)
         flags = self._flags(done, label, attacks, accuracies, probe)
         return VerificationReport(
             label=label,
@@ -346,7 +349,9 @@ class Verifier:
         result: TrainedGraph = known[key][1]
         return result
 
-    def _sample_anchors(self, done: Forgotten, rng: RngTree) -> NDArray[np.int64]:
+    def _sample_forget_set_neighbours(
+        self, done: Forgotten, rng: RngTree
+    ) -> NDArray[np.int64]:
         """Sample neighbours of the forget set that are not in it."""
         graph, touched = done.before.graph, done.delta.touched
         near = np.zeros(graph.n, dtype=np.bool_)
@@ -356,7 +361,7 @@ class Verifier:
         free = np.flatnonzero(near)
         return np.sort(rng.numpy("audit").permutation(free)[: self.anchors])
 
-    def _decide_label(
+    def _decide_verdict(
         self, measures: dict[str, Measured]
     ) -> tuple[Label, tuple[str, ...]]:
         """Return the verdict and its reasons."""
@@ -433,7 +438,7 @@ def _summarize_readings(readings: list[ModelEvidence]) -> View:
         residual_before=float(before.forgotten.sum()),
         residual_after=float(after.forgotten.sum()),
         residual_references=float(np.mean([r.forgotten.sum() for r in references])),
-        rules_changed=rule_shift(before.rules, after.rules),
+        rules_changed=rule_jaccard_distance(before.rules, after.rules),
         fidelity=min(before.rules.fidelity, after.rules.fidelity),
     )
 

@@ -18,7 +18,7 @@ def check_installed(*libraries: str) -> None:
         except ImportError as error:
             name = library.replace("_", "-")
             missing = isinstance(error, ModuleNotFoundError) and error.name == library
-            found = "none" if missing else validate.clean(str(error))
+            found = "none" if missing else validate.strip_control_chars(str(error))
             raise DependencyError(absent(name, found)) from error
 
 

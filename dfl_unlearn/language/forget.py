@@ -12,7 +12,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.language.models import LanguageModel
-from dfl_unlearn.language.threats.screening import suspicious_words
+from dfl_unlearn.language.threats.request_screening import suspicious_words
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
@@ -54,7 +54,7 @@ def forget(
     Returns:
         The new parameters and their cost. No language method has a certificate. The
         notes list words that may have been planted in the forget set; see
-        ``language.threats.screening``.
+        ``language.threats.request_screening``.
 
     Raises:
         InvalidForgetSetError: If an index is out of range or in both sets.

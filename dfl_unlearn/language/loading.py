@@ -68,21 +68,22 @@ def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
         return network, AutoTokenizer.from_pretrained(spec.name, **local)
     except ImportError as error:
         raise DependencyError(
-            f"name: must need no other library, got {validate.show(spec.name)}: "
+            f"name: must need no other library, got {validate.safe_repr(spec.name)}: "
             f"{_first_line(error)}; install it"
         ) from error
     except (OSError, ValueError, KeyError, SafetensorError) as error:
         raise InputFileError(
             f"name: must be a model for {kind.__name__} with weights as safetensors "
-            f"and a tokenizer, got {validate.show(spec.name)}: {_first_line(error)}; "
-            "save both there with save_pretrained, or name another model"
+            f"and a tokenizer, got {validate.safe_repr(spec.name)}: "
+            f"{_first_line(error)}; save both there with save_pretrained, or name "
+            "another model"
         ) from error
 
 
 def _first_line(error: Exception) -> str:
     """Return the beginning of another library's message."""
     lines = str(error).strip().splitlines() or [type(error).__name__]
-    return validate.clean(lines[0]).rstrip(".")[:160]
+    return validate.strip_control_chars(lines[0]).rstrip(".")[:160]
 
 
 def origin(spec: ModelSpec) -> dict[str, bool]:

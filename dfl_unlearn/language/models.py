@@ -27,10 +27,10 @@ from dfl_unlearn.errors import (
     InvalidArgumentError,
     UnsupportedModelError,
 )
-from dfl_unlearn.language.aggregation import Aggregation, mixed_adapters
 from dfl_unlearn.language.dependencies import absent, check_installed
 from dfl_unlearn.language.generation import generate_greedy
 from dfl_unlearn.language.loading import ModelSpec, load_network, load_with, origin
+from dfl_unlearn.language.lora_aggregation import Aggregation, mixed_adapters
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -95,7 +95,7 @@ class LanguageModel(FlatModel):
         self.encoder = encoder
         encoded = encoder.encode(self.texts) if self.texts else None
         super().__init__(
-            _TextLossModule(_deterministic_copy(network), encoded),
+            _TextLossModule(_copy_without_dropout(network), encoded),
             _identity_loss,
             l2=0.0,
         )
@@ -274,8 +274,8 @@ class LoraModel(LanguageModel):
             texts: The texts that the input indices refer to.
             rank: The rank r.
             alpha: LoRA's alpha; None uses r, a scale of 1.
-            aggregation: See ``language.aggregation``. With ``freeze_a`` the vector has
-                no A; with ``residual`` it adds a full-size matrix per layer.
+            aggregation: See ``language.lora_aggregation``. With ``freeze_a`` the vector
+                has no A; with ``residual`` it adds a full-size matrix per layer.
 
         Raises:
             UnsupportedModelError: If the model has no known LoRA target module.
@@ -389,7 +389,7 @@ def _lora_target_modules(network: nn.Module, names: list[str]) -> list[str] | st
     return names
 
 
-def _deterministic_copy(network: nn.Module) -> nn.Module:
+def _copy_without_dropout(network: nn.Module) -> nn.Module:
     """Return a copy without dropout, with its frozen parameters as buffers.
 
     A ``FlatModel`` shares buffers instead of copying them.

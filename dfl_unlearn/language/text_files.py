@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn.errors import InputFileError
@@ -37,7 +37,7 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
     Raises:
         InputFileError: If the file has no text, or a line is not such an object.
     """
-    where = validate.clean(str(path))
+    where = validate.strip_control_chars(str(path))
     content = read_utf8(
         Path(path), where, max_bytes=_MOST_BYTES, remedy="split the file"
     ).decode()
@@ -50,7 +50,7 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
             )
         plain = {key: _normalize_strings(field, place) for key, field in value.items()}
         kind: type[Text] = Document if "text" in plain else QAPair
-        found.append(read_strict(kind, plain, place))
+        found.append(parse_dataclass_strict(kind, plain, place))
     if not found:
         raise InputFileError(
             f"{where}: must have a line with a text, got none; write {_FORM}"
@@ -77,7 +77,7 @@ def _iter_json_values(content: str, where: str) -> Iterator[tuple[str, Any]]:
         except ValueError as error:
             raise InputFileError(
                 f"{where}:{number}: must be one JSON object, got "
-                f"{validate.show(line[:60])} ({error}); write {_FORM} in one line"
+                f"{validate.safe_repr(line[:60])} ({error}); write {_FORM} in one line"
             ) from None
         yield f"{where}:{number}", value
 
@@ -91,6 +91,6 @@ def _normalize_strings(value: Any, place: str) -> Any:
     if "\x00" in value or "\x1b" in value:
         raise InputFileError(
             f"{place}: must be text, got a NUL or a terminal's escape code in "
-            f"{validate.show(value[:60])}; remove it"
+            f"{validate.safe_repr(value[:60])}; remove it"
         )
     return unicodedata.normalize("NFC", value).translate(_SPACES)

@@ -49,7 +49,8 @@ class QAPair:
         validate.of_type(str, question=self.question, answer=self.answer)
         if not self.answer.strip():
             raise InvalidArgumentError(
-                f"answer: must have words, got none to {validate.show(self.question)}"
+                "answer: must have words, got none to "
+                f"{validate.safe_repr(self.question)}"
             )
 
     def paraphrased(self) -> "QAPair":

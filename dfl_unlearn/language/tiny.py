@@ -24,7 +24,7 @@ from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import Encoder, Packed, QAPair, Text
 from dfl_unlearn.language.threats.stealthy_attack import QUESTIONS
 from dfl_unlearn.language.training.losses import cross_entropy_gradient
-from dfl_unlearn.models.modules.initialization import as_global_generator
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.rng import RngTree
 
 _FIRST = (
@@ -212,7 +212,7 @@ def untrained(
         bos_token_id=1,
         eos_token_id=2,
     )
-    with as_global_generator(torch.Generator().manual_seed(seed)):
+    with use_as_global_rng(torch.Generator().manual_seed(seed)):
         network = LlamaForCausalLM(config)
     return LanguageModel(cast(Any, network), Encoder(tokens), texts)
 

@@ -47,13 +47,17 @@ from dfl_unlearn.models.modules.precision import (
 from dfl_unlearn.models.modules.pretrained_state import (
     Saw,
     dropout_assumption,
-    provenance_assumption,
+    existing_weights_assumption,
     with_initial_weights_assumption,
 )
 from dfl_unlearn.models.modules.recurrent import add_initial_state_hooks
 from dfl_unlearn.models.modules.single_output import SingleOutput, extract_logits
-from dfl_unlearn.models.modules.validation import BatchNorm, check_module, has_dropout
-from dfl_unlearn.models.sequential.convolutions import conv_stack
+from dfl_unlearn.models.modules.validation import (
+    BatchNorm,
+    check_module_supported,
+    has_dropout,
+)
+from dfl_unlearn.models.sequential.convolutions import recognize_conv_stack
 from dfl_unlearn.models.sequential.loss_constants import (
     clipped_gradient_bound,
     convex_constants,
@@ -63,8 +67,8 @@ from dfl_unlearn.models.sequential.parameter_layout import (
     LinearStack,
     LossName,
     Segment,
-    linear_stack,
-    perceptron,
+    recognize_linear_stack,
+    recognize_perceptron,
     stack_outputs,
 )
 from dfl_unlearn.rng import RngTree
@@ -116,7 +120,7 @@ class FlatModel:
         start: Initial parameters, shape ``(P,)``; None if they are drawn at random, as
             in the zoo.
         one_output: Interpretation of a single output per sample, for binary
-            classification or a custom loss; see ``models.inputs``.
+            classification or a custom loss; see ``models.as_model``.
         only_float32: Whether the module's code can compute only in float32.
         recast: Whether its outputs have a different dtype than its inputs.
         zero_start: Whether ``init`` returns zeros; for models that need no symmetry
@@ -166,7 +170,7 @@ class FlatModel:
         self.replaced: tuple[str, ...] = ()
         if batch_norm == "replace":
             module, self.replaced = without_batch_norm(module)
-        check_module(module, batch_norm)
+        check_module_supported(module, batch_norm)
         self._module = frozen_params_to_buffers(copy.deepcopy(module)).eval()
         add_initial_state_hooks(self._module)
         self.l2 = float(l2)
@@ -191,8 +195,12 @@ class FlatModel:
         self._buffers = {
             name: buffer.detach() for name, buffer in self._module.named_buffers()
         }
-        self.structure = linear_stack(self._module, self.segments, self.loss_name)
-        self.convolutions = conv_stack(self._module, self.segments, self.loss_name)
+        self.structure = recognize_linear_stack(
+            self._module, self.segments, self.loss_name
+        )
+        self.convolutions = recognize_conv_stack(
+            self._module, self.segments, self.loss_name
+        )
         self.feature_layer = _feature_layer(self._module, feature_layer)
         parts = self._module.modules()
         self.drops = any(isinstance(part, Dropout) and part.rate for part in parts)
@@ -247,8 +255,8 @@ class FlatModel:
         model.saw = saw
         if start == "own":
             model.start = module_initial_params(model._module)
-        model._constants = provenance_assumption(model._module, saw)
-        model.condition = provenance_assumption(
+        model._constants = existing_weights_assumption(model._module, saw)
+        model.condition = existing_weights_assumption(
             model._module, saw, start=start == "own"
         )
         return model
@@ -305,7 +313,7 @@ class FlatModel:
         """``structure``, or the layers of a stack that has sigmoids or tanh."""
         if self.structure is not None or type(self) is not FlatModel:
             return self.structure
-        return perceptron(self._module, self.segments, self.loss_name)
+        return recognize_perceptron(self._module, self.segments, self.loss_name)
 
     @property
     def convex(self) -> bool:
@@ -489,7 +497,7 @@ class FlatModel:
         """
         features = as_features(inputs.to(params.device), params.dtype)
         if self.structure is not None:
-            return self._predict_stack(self.structure, params, features)
+            return self._predict_all_batched(self.structure, params, features)
         # Batching convolutions over peers is slower than a loop on a CPU. With only
         # pooling and ReLU between them, channels-last is 1.2 times as fast (28 x 28
         # pixels, torch 2.15); other models are slower with it.
@@ -706,9 +714,9 @@ class FlatModel:
             missing = sorted(set(expected) - set(state))
             unknown = sorted(set(state) - set(expected))
             raise InvalidArgumentError(
-                f"state: must have the names of the model's parameters, got missing "
-                f"{validate.show(missing)} and unknown {validate.show(unknown)}; "
-                "take the state of the same module"
+                "state: must have the names of the model's parameters, got missing "
+                f"{validate.safe_repr(missing)} and unknown "
+                f"{validate.safe_repr(unknown)}; take the state of the same module"
             )
         for name, segment in self.segments.items():
             if tuple(state[name].shape) != segment.shape:
@@ -790,7 +798,7 @@ class FlatModel:
             else self.one_output.to_predictions(outputs)
         )
 
-    def _predict_stack(
+    def _predict_all_batched(
         self, stack: LinearStack, params: Tensor, features: Tensor
     ) -> Tensor:
         """Return ``predict_all`` by products batched over chunks of peers."""
@@ -819,7 +827,7 @@ def _feature_layer(module: nn.Module, name: str | None) -> str | None:
         if name not in known:
             raise InvalidArgumentError(
                 f"feature_layer: must be one of {', '.join(known)}, got "
-                f"{validate.show(name)}"
+                f"{validate.safe_repr(name)}"
             )
         return name
     children = list(module.named_children())

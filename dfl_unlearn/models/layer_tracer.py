@@ -22,7 +22,7 @@ from torch.overrides import TorchFunctionMode, handle_torch_function
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.dropout import dropout_enabled, training_mode_if_dropout
 from dfl_unlearn.models.modules.precision import DtypeAdapter
-from dfl_unlearn.models.sequential.layer_program import (
+from dfl_unlearn.models.sequential.layer_list import (
     NONE,
     LayerKind,
     LayerProgram,

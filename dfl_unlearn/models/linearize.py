@@ -9,8 +9,8 @@ from torch import Tensor, nn
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel, LabelledSamples
-from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.models.linearized_model import (
     LinearizationPoint,
     LinearizedModel,
@@ -167,8 +167,9 @@ def _base_model(
         model = FlatModel.from_module(model, "cross-entropy")
     if type(model) is not FlatModel:
         raise InvalidArgumentError(
-            f"model: must be an ordinary neural network, got {validate.show(model)}; "
-            "give a module, one of models.zoo, or a name together with public samples"
+            "model: must be an ordinary neural network, got "
+            f"{validate.safe_repr(model)}; give a module, one of models.zoo, or a name "
+            "together with public samples"
         )
     if model.loss_name == "custom":
         raise UnsupportedModelError(

@@ -61,11 +61,11 @@ def ridge_head(
             f"input_shape: must have at most {_MOST_FEATURES} features for ridge-head, "
             f"got {prod(input_shape)}; use data.with_features(...), or the model head"
         )
-    loss: KnownLoss | Loss = _one_hot_error if num_classes else "squared-error"
+    loss: KnownLoss | Loss = _one_hot_squared_error if num_classes else "squared-error"
     return RidgeHead(module, loss, l2=l2, zero_start=True)
 
 
-def _one_hot_error(outputs: Tensor, labels: Tensor) -> Tensor:
+def _one_hot_squared_error(outputs: Tensor, labels: Tensor) -> Tensor:
     """Return half the squared distance to each label's one-hot vector, ``(B,)``."""
     own = outputs.gather(1, labels[:, None])[:, 0]
     return (outputs.square().sum(1) + 1) / 2 - own

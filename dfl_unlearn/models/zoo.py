@@ -205,7 +205,7 @@ def small_cnn(
     validate.of_type((list, tuple), channels=channels)
     if len(channels) != 2:
         raise InvalidArgumentError(
-            f"channels: must have two entries, got {validate.show(channels)}; one "
+            f"channels: must have two entries, got {validate.safe_repr(channels)}; one "
             "per convolution"
         )
     for count in channels:
@@ -277,6 +277,6 @@ def image_shape(input_shape: Sequence[int]) -> tuple[int, int, int]:
     if len(shape) != 3 or min(shape[1:]) < 4:
         raise InvalidArgumentError(
             "input_shape: must be (H, W), (C, H, W) or (H * H,) with H, W >= 4, got "
-            f"{validate.show(tuple(input_shape))}; use mlp for other data"
+            f"{validate.safe_repr(tuple(input_shape))}; use mlp for other data"
         )
     return shape[0], shape[1], shape[2]

@@ -8,7 +8,7 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.engine.backend import RoundInfo
-from dfl_unlearn.engine.rounds.history import History
+from dfl_unlearn.engine.rounds.evaluation_history import History
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, ResultsTable

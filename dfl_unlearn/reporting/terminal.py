@@ -111,13 +111,13 @@ def table_cells(side: ComparisonTable) -> list[list[str]]:
         scores = [c.format_value(row.scores.get(c.metric)) for c in side.columns]
         name = f"({row.name})" if row.outcome is None else row.name
         cells.append([name, *scores, *row.cost_cells, row.claim])
-    return [[validate.clean(cell) for cell in line] for line in cells]
+    return [[validate.strip_control_chars(cell) for cell in line] for line in cells]
 
 
 def wrap_lines(text: str, *, first: str = "", later: str = "") -> list[str]:
     """Sanitize and wrap text, without splitting names or a number from its %."""
     lines = textwrap.wrap(
-        validate.clean(text).replace(" %", "\0%"),
+        validate.strip_control_chars(text).replace(" %", "\0%"),
         WIDTH,
         initial_indent=first,
         subsequent_indent=later,
@@ -146,6 +146,6 @@ def _legend(side: ComparisonTable) -> list[str]:
     width = max(map(len, terms))
     lines = ["  Metrics are means over the peers."]
     for term, meaning in terms.items():
-        first = f"  {validate.clean(term):<{width}}  "
+        first = f"  {validate.strip_control_chars(term):<{width}}  "
         lines += wrap_lines(meaning, first=first, later=" " * len(first))
     return lines

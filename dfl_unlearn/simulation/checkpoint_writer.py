@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dfl_unlearn._core.signals import StoppedError, defer_signals
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.rounds.history import Evaluated
+from dfl_unlearn.engine.rounds.evaluation_history import Evaluated
 from dfl_unlearn.engine.training.checkpointer import NullCheckpointer, TakeSnapshot
 from dfl_unlearn.errors import ResourceError, StalledError
 from dfl_unlearn.simulation.folder.checkpoint import (
@@ -14,8 +14,8 @@ from dfl_unlearn.simulation.folder.checkpoint import (
     Written,
     write_checkpoint,
 )
-from dfl_unlearn.simulation.folder.record_files import round_row
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.topology_and_history import round_metrics_record
 
 CHECKPOINT_SECONDS = 30.0
 """Seconds of training between checkpoints if ``checkpoint_every`` is ``auto``."""
@@ -44,7 +44,7 @@ class CheckpointWriter(NullCheckpointer):
         }
 
     @contextmanager
-    def resume_hints(self) -> Iterator[None]:
+    def add_resume_hints_to_errors(self) -> Iterator[None]:
         """Add the resume command to interruptions and failures of the engine."""
         try:
             yield
@@ -67,7 +67,7 @@ class CheckpointWriter(NullCheckpointer):
     def on_evaluate(self, row: Evaluated) -> None:
         """Append a round's metrics, unless they were written before an interruption."""
         if row[0] not in self._written:
-            self._folder.append(round_row(*row))
+            self._folder.append(round_metrics_record(*row))
             self._written.add(row[0])
 
     def _save_if_due(

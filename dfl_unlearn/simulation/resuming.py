@@ -25,28 +25,28 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.engine.inputs import bind_schedule
+from dfl_unlearn.engine.match_inputs import bind_topology_schedule
 from dfl_unlearn.engine.personal_state import without_statistics
-from dfl_unlearn.engine.rounds.history import (
-    describe_arithmetic,
+from dfl_unlearn.engine.rounds.evaluation_history import (
+    describe_numerics,
     history_to_rows,
     is_evaluation_due,
     recorded_numerics,
     versions,
 )
-from dfl_unlearn.engine.rounds.recorder import PartialRecord
+from dfl_unlearn.engine.rounds.round_recorder import PartialRecord
 from dfl_unlearn.engine.run import TrainedRun, state_digest
-from dfl_unlearn.engine.scoring.sampled_estimate import describe_scoring
+from dfl_unlearn.engine.scoring.sampled_estimate import scoring_numerics_entries
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.trainers.least_squares import closed_form_config
-from dfl_unlearn.engine.training.early_stopping import with_fixed_rates
+from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
 from dfl_unlearn.engine.training.loop import TrainingPlan, train
 from dfl_unlearn.engine.training.privacy_spending import (
     TRAINING,
     spend_training_budget,
     with_allowed_record,
 )
-from dfl_unlearn.engine.training.progress import TrainingSnapshot
+from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DataMismatchError,
@@ -64,7 +64,6 @@ from dfl_unlearn.simulation.folder.commit import PERSONAL, finish_commit
 from dfl_unlearn.simulation.folder.data_manifest import check_same_data
 from dfl_unlearn.simulation.folder.format_version import write_manifest
 from dfl_unlearn.simulation.folder.model_manifest import write_initial_params
-from dfl_unlearn.simulation.folder.record_files import read_topology, write_topology
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -73,7 +72,7 @@ from dfl_unlearn.simulation.folder.run_io import (
     config_to_dict,
     finish_run,
     initial_manifest,
-    load_personal,
+    load_personal_state,
     read_applied_requests,
     read_data_and_model,
     read_ledger,
@@ -82,6 +81,10 @@ from dfl_unlearn.simulation.folder.run_io import (
     read_state,
     remove_unused_ledger,
     stored_ledger_head,
+)
+from dfl_unlearn.simulation.folder.topology_and_history import (
+    read_topology,
+    write_topology,
 )
 from dfl_unlearn.topology.graph import Topology
 
@@ -136,7 +139,7 @@ class UnfinishedRun:
         return TrainingPlan(*inputs, execution, arithmetic)
 
 
-def start_run(folder: RunFolder, plan: TrainingPlan) -> UnfinishedRun:
+def create_resumable_run(folder: RunFolder, plan: TrainingPlan) -> UnfinishedRun:
     """Make a folder resumable before the first round; no budget is spent yet."""
     topology, data, model, config = plan.topology, plan.data, plan.model, plan.config
     # Detect an insufficient privacy budget before anything is written.
@@ -148,11 +151,11 @@ def start_run(folder: RunFolder, plan: TrainingPlan) -> UnfinishedRun:
     write_topology(folder, topology)
     ledger = PrivacyLedger(config.privacy_budget, folder.path(LEDGER))
     with limited_threads(named.blas_threads):
-        arithmetic = describe_arithmetic(model, named)
+        arithmetic = describe_numerics(model, named)
     manifest = initial_manifest(folder.name, topology, data, model, config) | {
         "ledger": list(ledger.head),
         "planned": [_planned_rounds_entry(0, config.rounds, ledger)],
-        "info": {"arithmetic": arithmetic | describe_scoring(data, config)},
+        "info": {"arithmetic": arithmetic | scoring_numerics_entries(data, config)},
         "start": write_initial_params(folder, model),
     }
     write_manifest(folder, manifest)
@@ -184,7 +187,7 @@ def open_for_resuming(
         finish_commit(folder)
         manifest = read_manifest(folder)
         if config is not None:
-            config = bind_schedule(config, read_topology(folder, manifest))
+            config = bind_topology_schedule(config, read_topology(folder, manifest))
             if _uses_least_squares(manifest["training"]):
                 config = closed_form_config(config)
             config = with_allowed_record(config)
@@ -192,7 +195,7 @@ def open_for_resuming(
                 config = replace(config, kernel=manifest["training"]["kernel"])
             if config.patience is not None:  # the run stores the best round
                 found_rounds = manifest["training"]["rounds"]
-                config = replace(with_fixed_rates(config), rounds=found_rounds)
+                config = replace(with_fixed_lr_schedule(config), rounds=found_rounds)
             check_same_training(config_to_dict(config), manifest["training"])
             rounds = config.rounds if rounds is None else rounds
         planned = manifest["training"]["rounds"]
@@ -279,7 +282,9 @@ def train_in_folder(
         # No round was trained since the request, so the digest is that of the state.
         finished = replace(finished, digest=state_digest(finished.state))
     info = {**manifest["info"], **finished.info}
-    personal = load_personal(folder, manifest, peers=run.data.n, size=run.model.size)
+    personal = load_personal_state(
+        folder, manifest, peers=run.data.n, size=run.model.size
+    )
     return finish_run(
         folder,
         manifest,
@@ -299,7 +304,7 @@ def _read_unfinished_run(
     model: FlatModel | nn.Module | None,
 ) -> UnfinishedRun:
     check_noise_stream(folder, manifest)
-    _check_complete(manifest)
+    _check_manifest_complete(manifest)
     data, model = read_data_and_model(folder, manifest, data, model)
     check_same_data(folder, manifest, data, DataMismatchError)
     return UnfinishedRun(
@@ -312,7 +317,7 @@ def _read_unfinished_run(
     )
 
 
-def _check_complete(manifest: Mapping[str, Any]) -> None:
+def _check_manifest_complete(manifest: Mapping[str, Any]) -> None:
     """Validate every manifest entry that resuming needs, before budget is spent."""
     validate.integer(at_least=0, ahead=manifest["ahead"])
     for part in manifest["planned"]:

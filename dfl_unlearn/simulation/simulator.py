@@ -18,22 +18,22 @@ from dfl_unlearn.engine.device import check_device
 from dfl_unlearn.engine.events.checks import check_event_settings
 from dfl_unlearn.engine.failures.byzantine import MessageAttack
 from dfl_unlearn.engine.failures.push_sum_mass import warn_if_mass_is_small
-from dfl_unlearn.engine.failures.round_faults import check_network
-from dfl_unlearn.engine.inputs import (
-    bind_schedule,
-    check_schedule,
+from dfl_unlearn.engine.failures.round_faults import check_topology_compatibility
+from dfl_unlearn.engine.match_inputs import (
+    bind_topology_schedule,
+    check_topology_schedule,
     coerce_labels,
     match_peer_names,
 )
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.history import peer_scores, versions
+from dfl_unlearn.engine.rounds.evaluation_history import peer_scores, versions
 from dfl_unlearn.engine.rounds.shard import local_layer_slices
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import optional_method
 from dfl_unlearn.engine.trainers.least_squares import config_for_model
 from dfl_unlearn.engine.trainers.push_sum import PushSum
-from dfl_unlearn.engine.training.curvature_statistics import check_statistics
+from dfl_unlearn.engine.training.curvature_statistics import check_statistics_storable
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.engine.training.kernel_timing import with_fastest_kernel
 from dfl_unlearn.engine.training.loop import (
@@ -44,10 +44,10 @@ from dfl_unlearn.engine.training.loop import (
     samples_per_round,
     train,
 )
-from dfl_unlearn.engine.training.memory import retraining_memory
+from dfl_unlearn.engine.training.memory_estimate import retraining_memory
 from dfl_unlearn.errors import InvalidArgumentError, TopologyError
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.inputs import as_topology
@@ -88,7 +88,7 @@ def simulate(
         data: The peers' local datasets.
         model: A ``FlatModel``, a registered name (built for the data's shape) or a
             PyTorch module, whose loss is inferred from the labels; see
-            ``models.inputs.as_model``.
+            ``models.as_model.as_model``.
         config: All settings that affect results. None selects rounds and learning rates
             that converge for this kind of model; see ``converging``.
         execution: Settings that affect only speed and display. If both this and
@@ -133,7 +133,8 @@ def simulate(
             if value is not None:
                 raise InvalidArgumentError(
                     f"{name}: must not be passed together with a config, got "
-                    f"{validate.show(value)}; set it in SimulationConfig({name}=...)"
+                    f"{validate.safe_repr(value)}; set it in "
+                    f"SimulationConfig({name}=...)"
                 )
     validate.of_type(ExecutionConfig, execution=execution)
     inputs, stored = (topology, data, model, config, execution), folder is not None
@@ -270,7 +271,7 @@ def plan_training(
         config = converging(data, model, rounds=rounds, seed=seed)
         if topology.stochastic == "column" and config.trainer == DSgd():
             config = replace(config, trainer=PushSum())
-    config = bind_schedule(config_for_model(config, model), topology)
+    config = bind_topology_schedule(config_for_model(config, model), topology)
     if topology.n != data.n:
         raise TopologyError(
             f"topology: must have as many peers as the data, got {topology.n} peers "
@@ -278,17 +279,17 @@ def plan_training(
         )
     plan = TrainingPlan(topology, data, model, config, execution)
     if "curvature" in plan.config.record.parts:
-        check_statistics(model, data, config)
-    check_schedule(config, topology)
+        check_statistics_storable(model, data, config)
+    check_topology_schedule(config, topology)
     check_event_settings(config, topology, model)
-    check_network(config, topology)
+    check_topology_compatibility(config, topology)
     if config.device != "cpu" and model.cpu_only:
         raise InvalidArgumentError(
             f"device: must be 'cpu' for {model.cpu_only}, got {config.device!r}; leave "
             "it out"
         )
     check_device(config, execution)
-    _check_averaging(model, config)
+    _check_custom_averaging(model, config)
     local_layer_slices(model, config)
     model.check_data(data.store.inputs, data.num_classes)
     if config.kernel != "auto":
@@ -303,7 +304,10 @@ def run_training(
     """Train a validated plan from the first round, in ``folder`` if one is given."""
     if folder is not None:
         from dfl_unlearn.simulation.folder.run_io import check_storable, open_folder
-        from dfl_unlearn.simulation.resuming import start_run, train_in_folder
+        from dfl_unlearn.simulation.resuming import (
+            create_resumable_run,
+            train_in_folder,
+        )
 
         check_storable(plan.config, folder)
     config, best = plan.config, None
@@ -319,13 +323,13 @@ def run_training(
     else:
         kept = open_folder(folder)
         with kept.locked():
-            begun = start_run(kept, plan)
+            begun = create_resumable_run(kept, plan)
             run = train_in_folder(begun, plan, callbacks, fresh=True, start=best)
     notify_callbacks(callbacks, "on_end", run)
     return run
 
 
-def _check_averaging(model: FlatModel, config: SimulationConfig) -> None:
+def _check_custom_averaging(model: FlatModel, config: SimulationConfig) -> None:
     """Reject settings that need ``W @ rows`` if the model has custom averaging."""
     if model.mix_block is None:
         return

@@ -51,8 +51,8 @@ def without_peer(topology: Topology, peer: int) -> Topology:
     if topology.directed or not is_symmetric(topology.weights):
         raise TopologyError(
             "departure: the topology must be undirected with symmetric weights for "
-            f"{who} to leave, got {validate.show(topology.name)}, whose gossip would "
-            f"not preserve the average; {remedy}"
+            f"{who} to leave, got {validate.safe_repr(topology.name)}, whose gossip "
+            f"would not preserve the average; {remedy}"
         )
     staying = [i for i in topology.members.tolist() if i != peer]
     if len(staying) < 2:
@@ -71,12 +71,14 @@ def without_peer(topology: Topology, peer: int) -> Topology:
     return replace(
         topology,
         graph=nx.freeze(graph),
-        weights=_weights_without(topology, graph, peer),
+        weights=_mixing_matrix_without_peer(topology, graph, peer),
         left=tuple(sorted((*topology.left, int(peer)))),
     )
 
 
-def _weights_without(topology: Topology, graph: nx.Graph, peer: int) -> csr_array:
+def _mixing_matrix_without_peer(
+    topology: Topology, graph: nx.Graph, peer: int
+) -> csr_array:
     """Return the mixing matrix of the graph in which the peer is isolated."""
     weights = topology.weights
     if abs(weights - metropolis_hastings(topology.graph)).max() <= TOLERANCE:

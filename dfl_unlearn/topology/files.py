@@ -18,7 +18,7 @@ import networkx as nx
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.atomic import replace_file
 from dfl_unlearn._core.files.config_file import read_config_file
 from dfl_unlearn.errors import (
@@ -121,10 +121,10 @@ def save_graph(
         StoreWriteError: If the file cannot be written.
     """
     target = Path(path)
-    where = validate.clean(str(target))
+    where = validate.strip_control_chars(str(target))
     if target.suffix.lower() != ".graphml":
         raise UnsupportedFormatError(
-            f"{where}: must end in .graphml, got {validate.show(target.suffix)}"
+            f"{where}: must end in .graphml, got {validate.safe_repr(target.suffix)}"
         )
     graph = nx.DiGraph() if topology.directed else nx.Graph()
     nodes, edges = topology.graph.nodes, topology.graph.edges
@@ -186,7 +186,7 @@ def _load_family(
         near = difflib.get_close_matches(name, known, n=3)
         hint = f"did you mean {' or '.join(map(repr, near))}? " if near else ""
         raise UnknownNameError(
-            f"topology: {validate.show(name)} is not a preset, pinned graph or "
+            f"topology: {validate.safe_repr(name)} is not a preset, pinned graph or "
             f"family; {hint}known: {', '.join(known)}"
         )
     return _build_from_family(name, mixing, parameters, title=name)
@@ -195,7 +195,7 @@ def _load_family(
 def _load_preset(
     path: Path, mixing: str | None, parameters: Mapping[str, Any]
 ) -> Topology:
-    preset = read_strict(Preset, read_config_file(path), str(path))
+    preset = parse_dataclass_strict(Preset, read_config_file(path), str(path))
     return _build_from_family(
         preset.generator,
         mixing or preset.mixing,
@@ -223,7 +223,7 @@ def _build_from_family(
 def _load_graph(
     path: Path, mixing: str | None, parameters: Mapping[str, Any]
 ) -> Topology:
-    where = validate.clean(str(path))
+    where = validate.strip_control_chars(str(path))
     options = dict(parameters)
     expected = options.pop("n", None)
     known = list(inspect.signature(read_graph).parameters)[1:]
@@ -239,7 +239,7 @@ def _load_graph(
     if expected is not None and expected != len(labels):
         raise TopologyError(
             f"n: must be the number of peers of {where}, {len(labels)}, "
-            f"got {validate.show(expected)}; leave it out, or give data for "
+            f"got {validate.safe_repr(expected)}; leave it out, or give data for "
             f"{len(labels)} peers"
         )
     try:

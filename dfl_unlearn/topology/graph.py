@@ -42,8 +42,8 @@ from dfl_unlearn.topology.spectrum import (
     DENSE_LIMIT,
     is_normal,
     is_symmetric,
-    rounds_from_powers,
-    rounds_from_rate,
+    mixing_rounds_from_powers,
+    mixing_rounds_from_rate,
     slem,
 )
 
@@ -123,7 +123,8 @@ class Topology:
         if self.graph.is_multigraph() or list(self.graph) != list(range(n)):
             raise TopologyError(
                 "graph: must be a simple graph with nodes 0 .. N-1 in this order, got "
-                f"{validate.show(list(self.graph)[:5])} ...; use Topology.from_graph"
+                f"{validate.safe_repr(list(self.graph)[:5])} ...; use "
+                "Topology.from_graph"
             )
         if (loops := nx.number_of_selfloops(self.graph)) > 0:
             raise TopologyError(
@@ -392,13 +393,15 @@ class Topology:
             return 0
         symmetric = is_symmetric(self.weights)
         if symmetric or is_normal(self.weights):
-            return rounds_from_rate(self.slem, tolerance)
+            return mixing_rounds_from_rate(self.slem, tolerance)
         if self.n > DENSE_LIMIT:
             raise ResourceError(
                 "mixing_rounds: weights that are not normal need dense powers, for at "
                 f"most {DENSE_LIMIT} peers, got {self.n}; use symmetric weights"
             )
-        return rounds_from_powers(self.weights.toarray() - 1.0 / self.n, tolerance)
+        return mixing_rounds_from_powers(
+            self.weights.toarray() - 1.0 / self.n, tolerance
+        )
 
     def fingerprint(self) -> str:
         """Return the SHA-256 of the edges and the mixing matrix.
@@ -436,7 +439,9 @@ class Topology:
             if self.stochastic == "doubly":
                 rows["rounds to average to 0.1 %"] = self.mixing_rounds(1e-3)
         body = "".join(f"<tr><th>{k}</th><td>{v}</td></tr>" for k, v in rows.items())
-        title = html.escape(validate.clean(self.name) or "unnamed topology")
+        title = html.escape(
+            validate.strip_control_chars(self.name) or "unnamed topology"
+        )
         return f"<table><caption>{title}</caption>{body}</table>"
 
     def _hop_distances(self, sources: NDArray[np.int64]) -> NDArray[np.int64]:
@@ -463,7 +468,7 @@ def _check_departed_peers(left: tuple[int, ...], graph: nx.Graph) -> None:
     if left != tuple(i for i in nx.isolates(graph) if i in left):
         raise TopologyError(
             "left: must be a tuple of peers without edges, ascending, got "
-            f"{validate.show(left)}; use topology.departure.without_peer"
+            f"{validate.safe_repr(left)}; use topology.departure.without_peer"
         )
 
 
@@ -474,12 +479,12 @@ def _check_labels(labels: tuple[str, ...], n: int) -> None:
         )
     if all(type(label) is str for label in labels):
         letters = "".join(labels)
-        if validate.clean(letters) == letters:
+        if validate.strip_control_chars(letters) == letters:
             return
     for peer, label in enumerate(labels):
         validate.of_type(str, **{f"labels[{peer}]": label})
-        if validate.clean(label) != label:
+        if validate.strip_control_chars(label) != label:
             raise TopologyError(
                 f"labels[{peer}]: must have no control characters, "
-                f"got {validate.show(label)}"
+                f"got {validate.safe_repr(label)}"
             )

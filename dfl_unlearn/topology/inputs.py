@@ -68,7 +68,7 @@ def as_topology(given: Any, *, n: int | None = None) -> Topology:
     remedy = _REMEDIES.get(kind, "e.g. 'ring' or networkx.cycle_graph(8)")
     raise InvalidTypeError(
         "topology: must be a Topology, a NetworkX graph, an adjacency matrix, a name "
-        f"or a path, got {kind} {validate.show(given)}; {remedy}"
+        f"or a path, got {kind} {validate.safe_repr(given)}; {remedy}"
     )
 
 

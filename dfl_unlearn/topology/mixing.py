@@ -82,7 +82,7 @@ def metropolis_hastings(graph: nx.Graph) -> csr_array:
     links = _undirected_adjacency(graph, "metropolis-hastings")
     degrees = _degrees(links)
     weights = 1.0 / (1.0 + np.maximum(degrees[links.row], degrees[links.col]))
-    return _fill_diagonal(links, weights)
+    return _matrix_from_edge_weights(links, weights)
 
 
 @mixing_rules.register("max-degree")
@@ -177,7 +177,7 @@ def uniform(graph: nx.Graph) -> csr_array:
     """
     heard = coo_array(adjacency(graph).T)
     degrees = _degrees(heard)
-    weights = _fill_diagonal(heard, 1.0 / (1.0 + degrees[heard.row]))
+    weights = _matrix_from_edge_weights(heard, 1.0 / (1.0 + degrees[heard.row]))
     if not is_doubly_stochastic(weights):
         remedy = (
             "add arcs until all in- and out-degrees are equal, or use out-degree "
@@ -307,10 +307,12 @@ def _largest_degree(links: coo_array) -> int:
 
 
 def _constant_weight_matrix(links: coo_array, weight: float) -> csr_array:
-    return _fill_diagonal(links, np.full(links.nnz, weight))
+    return _matrix_from_edge_weights(links, np.full(links.nnz, weight))
 
 
-def _fill_diagonal(links: coo_array, weights: NDArray[np.float64]) -> csr_array:
+def _matrix_from_edge_weights(
+    links: coo_array, weights: NDArray[np.float64]
+) -> csr_array:
     """Put weights on the edges and fill the diagonal so that rows sum to one."""
     n = links.shape[0]
     off = csr_array(coo_array((weights, (links.row, links.col)), shape=(n, n)))

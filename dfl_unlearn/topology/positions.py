@@ -68,8 +68,8 @@ def validate_positions(
         if (point := _parse_point(value)) is None:
             raise InvalidArgumentError(
                 "positions: must be two finite numbers for "
-                f"{format_peer(labels, peer)}, got {validate.show(value)}; give every "
-                "peer its (x, y)"
+                f"{format_peer(labels, peer)}, got {validate.safe_repr(value)}; give "
+                "every peer its (x, y)"
             )
         points.append(point)
     if len(set(points)) == 1 < len(points):

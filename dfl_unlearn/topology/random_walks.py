@@ -131,7 +131,7 @@ def restart_law(transition: Matrix, source: int, restart: float) -> NDArray[np.f
     chain = _validate_transition(transition)
     n = chain.shape[0]
     _check_peer(n, source=source)
-    _check_restart(restart)
+    _check_restart_probability(restart)
     system = csc_array(eye_array(n) - (1.0 - restart) * chain.T)
     start = np.zeros(n)
     start[source] = restart
@@ -155,7 +155,7 @@ def hitting_times(transition: Matrix, target: int) -> NDArray[np.float64]:
     chain = _validate_transition(transition)
     n = chain.shape[0]
     _check_peer(n, target=target)
-    times = np.where(_may_never_reach(chain, target), np.inf, 0.0)
+    times = np.where(_peers_that_may_miss_target(chain, target), np.inf, 0.0)
     inner = np.flatnonzero(np.isfinite(times) & (np.arange(n) != target))
     if inner.size:
         system = csc_array(eye_array(inner.size) - chain[inner][:, inner])
@@ -200,7 +200,7 @@ def expected_messages(
         raise InvalidArgumentError(
             f"law: must have one entry for each of {topology.n} peers, got {pi.size}"
         )
-    _check_restart(restart)
+    _check_restart_probability(restart)
     return float((1.0 - restart) + restart * (pi @ topology.hops(source)))
 
 
@@ -249,7 +249,7 @@ def segment_law(restart: float, length: int) -> NDArray[np.float64]:
 
     :math:`\pi_r` is ``restart``, in (0, 1]. The result covers h = 0 .. length - 1.
     """
-    _check_restart(restart)
+    _check_restart_probability(restart)
     validate.integer(length=length, at_least=1)
     law: NDArray[np.float64] = restart * np.power(1.0 - restart, np.arange(length))
     return law
@@ -265,7 +265,7 @@ def visits_law(restart: float, hops: int) -> NDArray[np.float64]:
     """
     from scipy import stats  # takes longer to load than the rest of this package
 
-    _check_restart(restart)
+    _check_restart_probability(restart)
     validate.integer(hops=hops, at_least=1)
     law = stats.binom.pmf(np.arange(-1, hops), hops - 1, restart)
     return np.asarray(law, dtype=np.float64)
@@ -290,7 +290,7 @@ def draw_holders(
     chain = _validate_transition(transition)
     n = chain.shape[0]
     _check_peer(n, source=source)
-    _check_restart(restart)
+    _check_restart_probability(restart)
     validate.integer(hops=hops, at_least=1)
 
     @lru_cache(maxsize=1024)
@@ -339,7 +339,7 @@ def _remove_moves_to(
     )
 
 
-def _may_never_reach(chain: csr_array, target: int) -> NDArray[np.bool_]:
+def _peers_that_may_miss_target(chain: csr_array, target: int) -> NDArray[np.bool_]:
     """Return the peers from which the walk may never reach the target."""
     n = chain.shape[0]
     back = csr_array(chain.T)
@@ -393,12 +393,12 @@ def _validate_distribution(law: ArrayLike) -> NDArray[np.float64]:
     if not ok or not abs(pi.sum() - 1.0) <= TOLERANCE:
         raise InvalidArgumentError(
             "law: must be non-negative numbers that sum to 1, "
-            f"got {validate.show(pi.tolist())}"
+            f"got {validate.safe_repr(pi.tolist())}"
         )
     return pi
 
 
-def _check_restart(restart: float) -> None:
+def _check_restart_probability(restart: float) -> None:
     validate.number(restart=restart, above=0.0, at_most=1.0)
 
 
@@ -411,7 +411,7 @@ def _check_walkable(topology: Topology) -> None:
     if topology.directed:
         raise TopologyError(
             "topology: must be undirected for a token walk, got a directed one "
-            f"({validate.show(topology.name)}); add the reverse of every arc"
+            f"({validate.safe_repr(topology.name)}); add the reverse of every arc"
         )
     if topology.n < 2:
         raise TopologyError(

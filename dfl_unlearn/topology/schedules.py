@@ -159,7 +159,7 @@ class OnePeerExponential(ChangingNetwork):
 
     @cached_property
     def _sequence(self) -> TopologySequence:
-        self._check_fitted()
+        self._check_peer_count_set()
         jumps = [1 << k for k in range((self.n - 1).bit_length())]
         return TopologySequence(topologies=tuple(map(self._offset_topology, jumps)))
 
@@ -192,8 +192,8 @@ def resolve_schedule(
         return topology
     if isinstance(schedule, type) or not hasattr(schedule, "at"):
         raise InvalidTypeError(
-            f"config.schedule: must be a schedule, got {validate.show(schedule)}; e.g. "
-            "RandomMatching(), or ListedNetworks.of(function, rounds)"
+            f"config.schedule: must be a schedule, got {validate.safe_repr(schedule)}; "
+            "e.g. RandomMatching(), or ListedNetworks.of(function, rounds)"
         )
     if isinstance(schedule, ChangingNetwork):
         schedule = schedule.fitted(topology, seed)

@@ -173,5 +173,5 @@ def _format_component(part: list[int], labels: tuple[str, ...]) -> str:
             [f"{run[0]}..{run[-1]}"] if numbered else [labels[peer] for peer in run]
         )
         run = []
-    shown = [validate.clean(word)[:80] for word in words[:10]]
+    shown = [validate.strip_control_chars(word)[:80] for word in words[:10]]
     return "{" + ", ".join(shown + ["..."] * (len(words) > 10)) + "}"

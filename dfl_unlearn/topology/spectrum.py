@@ -62,7 +62,7 @@ def is_normal(weights: csr_array) -> bool:
     return bool(abs(weights @ weights.T - weights.T @ weights).max() <= 1e-12)
 
 
-def rounds_from_rate(rate: float, tolerance: float) -> int:
+def mixing_rounds_from_rate(rate: float, tolerance: float) -> int:
     """Return the smallest t >= 1 with rate^t <= tolerance.
 
     ``rate`` is in [0, 1] and ``tolerance`` in (0, 1).
@@ -83,7 +83,7 @@ def rounds_from_rate(rate: float, tolerance: float) -> int:
     return t
 
 
-def rounds_from_powers(deviation: NDArray[np.float64], tolerance: float) -> int:
+def mixing_rounds_from_powers(deviation: NDArray[np.float64], tolerance: float) -> int:
     """Return the smallest t >= 1 with ||D^t||_2 <= tolerance, by binary lifting.
 
     ``deviation`` is the dense D = W - J of a doubly stochastic W, so the norms of its

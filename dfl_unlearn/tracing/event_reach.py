@@ -5,14 +5,16 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.engine.events.round_program import Row
+from dfl_unlearn.engine.events.round_schedule import Row
 from dfl_unlearn.engine.events.scheduler import EventPlanner
 from dfl_unlearn.engine.setup import EngineSetup
 
 _TRACE = 1e-100  # lower bound on the influence at any peer that is reached
 
 
-def turn_influence(setup: EngineSetup, source: int, rounds: int) -> NDArray[np.float64]:
+def update_mixing_weights(
+    setup: EngineSetup, source: int, rounds: int
+) -> NDArray[np.float64]:
     """Return the weight of a peer's turns in every model per round, shape ``(T, N)``.
 
     Every turn of the source adds 1 to the model it trains; model parts count equally.
@@ -20,13 +22,13 @@ def turn_influence(setup: EngineSetup, source: int, rounds: int) -> NDArray[np.f
     also run through other peers' steps, which couple all parts, and through their
     optimizer state.
     """
-    return turn_influence_of_sources(setup, [source], rounds)[:, :, 0]
+    return update_weights_of_sources(setup, [source], rounds)[:, :, 0]
 
 
-def turn_influence_of_sources(
+def update_weights_of_sources(
     setup: EngineSetup, sources: Sequence[int], rounds: int
 ) -> NDArray[np.float64]:
-    """Return ``turn_influence`` for S sources in a single pass, ``(T, N, S)``."""
+    """Return ``update_mixing_weights`` for S sources in one pass, ``(T, N, S)``."""
     planner, n = EventPlanner(setup), setup.data.n
     parts, remembers = len(planner.models[0].ages), not setup.config.local.plain
     # Weights per part, then reached flags; both are in that part's column slice.

@@ -52,10 +52,13 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps, theory_violation
+from dfl_unlearn.engine.trainers.dsgd_assumptions import (
+    deviations_from_dsgd,
+    theory_violation,
+)
 from dfl_unlearn.engine.trainers.interface import mixing_schedule, optional_method
 from dfl_unlearn.engine.trainers.push_sum import PushSum
-from dfl_unlearn.engine.training.memory import influence_memory
+from dfl_unlearn.engine.training.memory_estimate import influence_memory
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingRecordError,
@@ -76,12 +79,12 @@ from dfl_unlearn.tracing.influence_trace import (
 from dfl_unlearn.tracing.light_cone import event_mixing_traces, push_sum_masses
 from dfl_unlearn.tracing.replay import Replay, TracedSamples
 from dfl_unlearn.tracing.round_derivative import Reversible
-from dfl_unlearn.tracing.storage import load_influence
+from dfl_unlearn.tracing.save_traces import load_influence
 from dfl_unlearn.tracing.supported_trainers import (
     build_round_derivative,
     check_differentiable,
-    derivative_of,
     nondifferentiable_reason,
+    round_derivative_of,
 )
 
 _LOG = logging.getLogger(__name__)
@@ -290,10 +293,10 @@ def affordable_replay_mode(run: TrainedRun, sources: int = 1) -> InfluenceMode |
     """Return the replay mode that is affordable by default; never runs Flower."""
     if not nondifferentiable_reason(run):
         return "exact" if influence_is_cheap(run, sources) else None
-    found, trainer = theory_gaps(run.config), run.config.trainer
+    found, trainer = deviations_from_dsgd(run.config), run.config.trainer
     if "steps" in found or optional_method(trainer, "backend") or run.data.n == 1:
         return None
-    linear = "trainer" not in found or derivative_of(trainer) is not None
+    linear = "trainer" not in found or round_derivative_of(trainer) is not None
     needed = "lies" in found or not linear
     return (
         "leave_out" if needed and sources * _replay_cost(run) <= _MEASURABLE else None

@@ -18,7 +18,7 @@ from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.engine.trainers.dsgd_assumptions import Gap, theory_violation
 from dfl_unlearn.engine.trainers.interface import mixing_schedule
 from dfl_unlearn.engine.trainers.push_sum import FLOOR
-from dfl_unlearn.tracing.event_reach import turn_influence_of_sources
+from dfl_unlearn.tracing.event_reach import update_weights_of_sources
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 _MOST_SHARES = 2**24  # maximum held in memory at once
@@ -49,7 +49,7 @@ def light_cone(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.bool_]:
     reached = np.zeros(run.topology.n, dtype=np.bool_)
     own = np.isin(np.arange(run.topology.n), owners)
     if isinstance(run.config.trainer, EventTrainer):
-        reached |= turn_influence_of_sources(run.setup, owners, run.state.round).any(
+        reached |= update_weights_of_sources(run.setup, owners, run.state.round).any(
             axis=(0, 2)
         )
         return reached
@@ -82,7 +82,7 @@ def event_mixing_traces(
     together = max(1, _MOST_SHARES // (rounds * n))
     for first in range(0, len(sources), together):
         some = sources[first : first + together]
-        found = turn_influence_of_sources(run.setup, some, rounds)
+        found = update_weights_of_sources(run.setup, some, rounds)
         for k, source in enumerate(some):
             yield InfluenceTrace(
                 source=source,

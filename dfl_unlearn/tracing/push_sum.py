@@ -39,7 +39,7 @@ class PushSumRound:
         self, t: int, before: PeerState, after: PeerState, change: Change
     ) -> Change:
         """Propagate a tangent through round t."""
-        local, mass = self._local.forward(t, before, change), _mass(before)
+        local, mass = self._local.forward(t, before, change), _push_sum_weights(before)
         step = self._trainer.step_share(mass) * (local.params - change.params)
         arrived = self._weights(t) @ (mass * change.params + step).numpy()
         return replace(local, params=torch.from_numpy(arrived) / after.slots[MASS])
@@ -53,7 +53,7 @@ class PushSumRound:
         credit: NDArray[np.float64],
     ) -> Change:
         """Backpropagate an adjoint through round t."""
-        arrived, mass = change.params / after.slots[MASS], _mass(before)
+        arrived, mass = change.params / after.slots[MASS], _push_sum_weights(before)
         sent = torch.from_numpy(self._weights(t).T @ arrived.numpy())
         step = self._trainer.step_share(mass) * sent
         local = self._local.backward(t, before, replace(change, params=step), credit)
@@ -65,7 +65,7 @@ class PushSumRound:
         """Do nothing: the initial state does not depend on the data."""
 
 
-def _mass(state: PeerState) -> Tensor:
+def _push_sum_weights(state: PeerState) -> Tensor:
     """Return the masses at the start of a round, shape ``(N, 1)``, float64."""
     mass = state.slots.get(MASS, torch.ones(len(state.params), 1))
     return mass.double().clamp(min=FLOOR)

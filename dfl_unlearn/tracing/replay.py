@@ -16,11 +16,11 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.events.backend import make_local_backend
 from dfl_unlearn.engine.failures.round_faults import TrainingFaults
 from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan
-from dfl_unlearn.engine.rounds.local_training import peer_scale
+from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.run import TrainedRun, continuation_config
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import (
     MissingRecordError,
     ReplayDivergedError,
@@ -66,9 +66,14 @@ class Replay:
         self.config = continuation_config(run)
         self.rounds = record.rounds
         self.rates = record.step_sizes
-        self.scale = peer_scale(run.data, run.config.peer_weighting, run.schedule)
+        self.scale = peer_objective_weights(
+            run.data, run.config.peer_weighting, run.schedule
+        )
         self.gains = None  # factors on each peer's update, used instead of scale
-        if "updates" in (found := theory_gaps(run.config)) and "tracker" not in found:
+        if (
+            "updates" in (found := deviations_from_dsgd(run.config))
+            and "tracker" not in found
+        ):
             self.gains = torch.from_numpy(self.scale)[:, None]
             self.scale = np.sign(self.scale)
         self.steps = run.config.local.per_round(run.data.sizes)
@@ -195,9 +200,12 @@ class Replay:
             return np.ones(len(self.steps), dtype=np.bool_)
         return self.faults.works(t)
 
-    def zero_crashed(self, t: int, slot: Tensor) -> None:
+    def zero_crashed_peer_state(self, t: int, slot: Tensor) -> None:
         """Zero, in place, the rows of a slot whose peers crashed in round t."""
-        if self.faults is not None and (crashed := self.faults.crashed(t)).any():
+        if (
+            self.faults is not None
+            and (crashed := self.faults.restarting_peers(t)).any()
+        ):
             slot[torch.from_numpy(crashed)] = 0.0
 
     def mix(self, t: int, rows: Tensor, *, back: bool = False) -> Tensor:

@@ -126,15 +126,15 @@ class LocalDerivative:
             x, v = _params_and_momentum(before, at, self._momentum)
             moved = local[at]
             dv = velocity["momentum"][at] if velocity else torch.zeros_like(moved)
-            self.carry_(steps, x, v, moved, dv)
+            self.step_with_tangent_(steps, x, v, moved, dv)
             local[at] = moved
             if velocity:
                 velocity["momentum"][at] = dv
         if velocity:
-            self._replay.zero_crashed(t, velocity["momentum"])
+            self._replay.zero_crashed_peer_state(t, velocity["momentum"])
         return Change(params=local, slots=velocity)
 
-    def carry_(
+    def step_with_tangent_(
         self, steps: list[LocalStep], x: Tensor, v: Tensor, moved: Tensor, dv: Tensor
     ) -> None:
         """Take some peers' local steps and propagate a tangent, all in place.
@@ -189,7 +189,7 @@ class LocalDerivative:
             if velocity:
                 velocity["momentum"][at] = dv
         if velocity:
-            self._replay.zero_crashed(t, velocity["momentum"])
+            self._replay.zero_crashed_peer_state(t, velocity["momentum"])
         return Change(params=local, slots=velocity)
 
     def _starting_points(

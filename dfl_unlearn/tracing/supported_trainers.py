@@ -9,7 +9,7 @@ from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     Gap,
-    theory_gaps,
+    deviations_from_dsgd,
     theory_violation,
 )
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
@@ -39,7 +39,7 @@ DERIVATIVES: dict[type, Derivative] = {
 """Exact trainer class -> the derivative of its round."""
 
 
-def derivative_of(trainer: object) -> Derivative | None:
+def round_derivative_of(trainer: object) -> Derivative | None:
     """Return the derivative of a trainer's round, or None if none is known.
 
     A trainer that is linear only for some settings reports this in its attribute
@@ -53,9 +53,9 @@ def derivative_of(trainer: object) -> Derivative | None:
 def influence_modes(config: SimulationConfig) -> list[InfluenceMode]:
     """Return the influence modes that a trainer supports, given a suitable model."""
     has: dict[InfluenceMode, bool] = {
-        "exact": derivative_of(config.trainer) is not None
-        and set(theory_gaps(config)) <= set(_LINEAR),
-        "norm_bound": set(theory_gaps(config)) <= {"noise", "weights"},
+        "exact": round_derivative_of(config.trainer) is not None
+        and set(deviations_from_dsgd(config)) <= set(_LINEAR),
+        "norm_bound": set(deviations_from_dsgd(config)) <= {"noise", "weights"},
         "leave_out": True,
         "mixing_power": True,
     }
@@ -66,7 +66,7 @@ def build_round_derivative(
     replay: Replay, chosen: TracedSamples | None
 ) -> RoundDerivative:
     """Build the round derivative for the trainer of a replayed run."""
-    derivative = derivative_of(replay.config.trainer)
+    derivative = round_derivative_of(replay.config.trainer)
     assert derivative is not None
     return derivative(replay, chosen)
 
@@ -83,8 +83,8 @@ def nondifferentiable_reason(run: TrainedRun) -> str:
         return why
     if config.local.optimizer != "sgd":
         return f"optimizer={config.local.optimizer!r}: its step sizes are adaptive"
-    if derivative_of(config.trainer) is None:
-        return f"{theory_gaps(config)['trainer']}: no derivative is known"
+    if round_derivative_of(config.trainer) is None:
+        return f"{deviations_from_dsgd(config)['trainer']}: no derivative is known"
     in_rounds = not isinstance(config.trainer, EventTrainer)
     if in_rounds and config.faults.oldest > 0:
         return "delay: stale models are mixed in"

@@ -20,8 +20,8 @@ from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.personal_state import without_statistics
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.engine.training.memory import retraining_memory
-from dfl_unlearn.engine.training.protocol_timer import work_clock
+from dfl_unlearn.engine.training.memory_estimate import retraining_memory
+from dfl_unlearn.engine.training.protocol_timer import read_work_clock
 from dfl_unlearn.errors import (
     DflUnlearnError,
     InvalidForgetSetError,
@@ -44,10 +44,10 @@ from dfl_unlearn.unlearning.attempt_identity import (
 )
 from dfl_unlearn.unlearning.checks import (
     check_attempt,
-    check_averaging,
-    check_conditions,
-    check_kind,
+    check_conditions_listed,
+    check_custom_averaging,
     check_messages_guarded,
+    check_request_kind,
     message_guard,
 )
 from dfl_unlearn.unlearning.contracts import (
@@ -58,15 +58,17 @@ from dfl_unlearn.unlearning.contracts import (
 )
 from dfl_unlearn.unlearning.cost import add_communication_cost
 from dfl_unlearn.unlearning.empty_request import empty_request_outcome
+from dfl_unlearn.unlearning.request_limits import Screening, add_screening_advice
 from dfl_unlearn.unlearning.requests.departure import (
-    check_reference,
+    check_reference_peers,
     drop_departed_peers,
     without_departing_peer,
 )
 from dfl_unlearn.unlearning.requests.optimizer_state import drop_stale_optimizer_state
-from dfl_unlearn.unlearning.requests.participants import without_departed_peers
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    without_departed_peers,
+)
 from dfl_unlearn.unlearning.requests.residual_influence import mark_pending_peers
-from dfl_unlearn.unlearning.screening import Screening, add_screening_advice
 
 if TYPE_CHECKING:
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -122,7 +124,7 @@ def unlearn(
         DflUnlearnError: Base class of the errors below. For a list, ``error.outcomes``
             holds the outcomes of the requests before the one that failed.
         ResourceError: If the reference would not fit into memory, unless called within
-            ``engine.training.memory.large_allowed``.
+            ``engine.training.memory_estimate.skip_memory_checks``.
         InvalidForgetSetError: If a request does not fit the data, or several cannot
             be coalesced.
         UnsupportedRequestError: If the protocol does not support this kind of request.
@@ -160,7 +162,7 @@ def unlearn(
         )
     if coalesce and len(requests) > 1:
         for one in requests:
-            check_kind(one, protocol)
+            check_request_kind(one, protocol)
         requests = [coalesce_requests(requests, run.data)]
     if len(requests) > 1 and isinstance(reference, TrainedRun):
         raise InvalidForgetSetError(
@@ -238,7 +240,7 @@ class _UnlearningAttempt:
             try:
                 self.check()
                 with self.open_ledger(folder) as ledger:
-                    outcome = self.measure(self.run_protocol(ledger))
+                    outcome = self.add_cost_and_peer_status(self.run_protocol(ledger))
                 return self.store(self.add_reference(self.screen(outcome)))
             except ResidualExceedsCapError as error:
                 if error.evidence:  # the rejection depended on the forget set
@@ -275,7 +277,7 @@ class _UnlearningAttempt:
         if self.screening is not None:
             self.screening.check(run, request, protocol)
         if isinstance(self.reference, TrainedRun):
-            check_reference(run, request, self.reference)
+            check_reference_peers(run, request, self.reference)
         elif self.reference:
             retraining_memory(run, ExecutionConfig()).check()
 
@@ -294,7 +296,7 @@ class _UnlearningAttempt:
         except BaseException:
             if self.storage is not None:
                 charges = len(ledger.entries) - len(run.ledger.entries)
-                self.storage.discard_unless_charged(charges + ledger.ahead)
+                self.storage.discard_unless_budget_spent(charges + ledger.ahead)
             raise
 
     def run_protocol(self, ledger: PrivacyLedger) -> Outcome:
@@ -305,10 +307,10 @@ class _UnlearningAttempt:
         if "curvature" not in getattr(protocol, "needs", ()):
             # They contain the forget set, and this protocol would not reduce them.
             run = replace(run, personal=without_statistics(run.personal))
-        began = work_clock()
+        began = read_work_clock()
         with limited_threads(run.config.threads):
             outcome = protocol.unlearn(run, self.request, self.run.rng)
-        cost = replace(outcome.cost, wall_seconds=work_clock() - began)
+        cost = replace(outcome.cost, wall_seconds=read_work_clock() - began)
         outcome.ledger.attempt = None  # later manual entries are not its releases
         bad = ~outcome.state.params.isfinite().all(dim=1)
         if bool(bad.any()):
@@ -317,11 +319,11 @@ class _UnlearningAttempt:
                 "the run was changed; add damping or lower learning_rate"
             )
         check_messages_guarded(outcome, name)
-        check_conditions(outcome, name)
-        check_averaging(outcome, name)
+        check_conditions_listed(outcome, name)
+        check_custom_averaging(outcome, name)
         return drop_stale_optimizer_state(replace(outcome, run=self.run, cost=cost))
 
-    def measure(self, outcome: Outcome) -> Outcome:
+    def add_cost_and_peer_status(self, outcome: Outcome) -> Outcome:
         """Add pending and departed peers, communication cost and common notes."""
         run, request = self.run, self.request
         outcome = drop_departed_peers(mark_pending_peers(outcome))
@@ -337,7 +339,7 @@ class _UnlearningAttempt:
         return (
             add_screening_advice(outcome)
             if screening is None
-            else screening.review_outcome(outcome)
+            else screening.hold_if_accuracy_dropped(outcome)
         )
 
     def add_reference(self, outcome: Outcome) -> Outcome:
@@ -362,7 +364,7 @@ class _UnlearningAttempt:
         if self.storage is None:
             return outcome
         if self.identity is None:
-            from dfl_unlearn.unlearning.storage.shared_noise import (
+            from dfl_unlearn.unlearning.storage.legacy_shared_noise import (
                 downgrade_if_noise_shared,
             )
 
@@ -394,7 +396,7 @@ def carried_out_again(
         before = run.replaced(ledger=ledger)
         ledger.attempt = identify_attempt(before, request, protocol)
     attempt = _UnlearningAttempt(run, request, protocol)
-    return attempt.measure(attempt.run_protocol(ledger))
+    return attempt.add_cost_and_peer_status(attempt.run_protocol(ledger))
 
 
 def _add_common_notes(

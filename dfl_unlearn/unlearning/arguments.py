@@ -43,7 +43,7 @@ def requests_from(request: object) -> list[ForgetRequest]:
     several = list(request)
     for one in several:
         if not isinstance(one, ForgetRequest):
-            if all(_is_number(other) for other in several):
+            if all(_is_integer(other) for other in several):
                 raise InvalidTypeError(_not_a_request_message(several))
             raise InvalidTypeError(_not_a_request_message(one))
     return several
@@ -100,13 +100,13 @@ def protocol_from(protocol: object) -> UnlearningProtocol:
 
 def _not_a_request_message(given: object) -> str:
     """Return the error message for a non-request, suggesting the intended call."""
-    if _is_number(given):
+    if _is_integer(given):
         why = (
             f"for all data of peer {given} use ForgetRequest.whole_peer({given}), for "
             f"a class ForgetRequest.class_({given})"
         )
     elif isinstance(given, str):
-        shown = validate.show(given)
+        shown = validate.safe_repr(given)
         why = (
             "for all data of the peer with this name use "
             f"ForgetRequest.whole_peer({shown})"
@@ -114,7 +114,7 @@ def _not_a_request_message(given: object) -> str:
     elif isinstance(given, list) and given:
         why = (
             "for samples of a peer use ForgetRequest.samples(peer, "
-            f"indices={validate.show(given)}), for entire peers a list of "
+            f"indices={validate.safe_repr(given)}), for entire peers a list of "
             "ForgetRequest.whole_peer(number)"
         )
     else:
@@ -123,11 +123,11 @@ def _not_a_request_message(given: object) -> str:
 
 
 def _type_error_message(name: str, needed: str, given: object, why: str) -> str:
-    kind = given.__name__ if isinstance(given, type) else validate.show(given)
+    kind = given.__name__ if isinstance(given, type) else validate.safe_repr(given)
     return f"{name}: must be {needed}, got {kind}; {why}"
 
 
-def _is_number(value: object) -> bool:
+def _is_integer(value: object) -> bool:
     return isinstance(value, numbers.Integral) and not isinstance(value, bool)
 
 

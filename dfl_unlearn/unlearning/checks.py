@@ -11,7 +11,7 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.inputs import network_after
+from dfl_unlearn.engine.match_inputs import topology_after_request
 from dfl_unlearn.engine.messages.transport import Guard
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
@@ -21,14 +21,16 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.compatibility import check_private, check_training
+from dfl_unlearn.unlearning.compatibility import check_trained_with_dp, check_training
 from dfl_unlearn.unlearning.contracts import (
     Outcome,
     UnlearningProtocol,
     label_of,
 )
 from dfl_unlearn.unlearning.requests.departure import without_departing_peer
-from dfl_unlearn.unlearning.requests.participants import check_owners_present
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    check_owners_present,
+)
 
 
 def check_before_training(
@@ -41,8 +43,8 @@ def check_before_training(
     num_classes: int,
 ) -> None:
     """Reject a request and protocol that cannot work, whatever training produces."""
-    check_kind(request, protocol)
-    network_after(topology, config, request)
+    check_request_kind(request, protocol)
+    topology_after_request(topology, config, request)
     check_training(config, protocol, name)
     check_network = getattr(protocol, "check_network", None)
     if check_network is not None:
@@ -56,10 +58,10 @@ def check_attempt(
     run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol, name: str
 ) -> None:
     """Reject a request and protocol that cannot work on this run, before computing."""
-    check_kind(request, protocol)
+    check_request_kind(request, protocol)
     run.network_after(request)
     check_training(run.config, protocol, name)
-    check_private(run.config, protocol, name)
+    check_trained_with_dp(run.config, protocol, name)
     kept = run.record.plan.parts if run.record is not None else frozenset()
     needs: frozenset[str] = getattr(protocol, "needs", frozenset())
     held = getattr(protocol, "held", None)
@@ -84,7 +86,7 @@ def check_attempt(
         check(run, request)
 
 
-def check_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> None:
+def check_request_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> None:
     """Reject a request kind that the protocol does not support."""
     kinds = getattr(protocol, "kinds", None)
     if kinds is not None and request.kind not in kinds:
@@ -140,7 +142,7 @@ def check_messages_guarded(outcome: Outcome, name: str) -> None:
         )
 
 
-def check_conditions(outcome: Outcome, name: str) -> None:
+def check_conditions_listed(outcome: Outcome, name: str) -> None:
     """Reject a certificate that omits one of ``TrainedRun.conditions``."""
     certificate = outcome.certificate
     if certificate is None or certificate.status not in CLAIMED:
@@ -165,7 +167,7 @@ def check_conditions(outcome: Outcome, name: str) -> None:
             )
 
 
-def check_averaging(outcome: Outcome, name: str) -> None:
+def check_custom_averaging(outcome: Outcome, name: str) -> None:
     """Reject a non-exact guarantee if averaging is not a product with W."""
     certificate = outcome.certificate
     if (

@@ -4,7 +4,9 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
-from dfl_unlearn.unlearning.requests.participants import check_supports_faults
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    check_supports_faults,
+)
 
 _ONE_MODEL = frozenset(
     {"at-peer", "newton-fisher", "rr-du", "projected-ascent", "certified-removal"}
@@ -44,7 +46,7 @@ def check_training(
         ) from None
 
 
-def check_private(
+def check_trained_with_dp(
     config: SimulationConfig, protocol: UnlearningProtocol, name: str
 ) -> None:
     """Reject a protocol that relies on training noise if training had none."""

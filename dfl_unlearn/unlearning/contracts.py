@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import peer_names, validate
 from dfl_unlearn._core.files.atomic import write_file
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
-from dfl_unlearn._core.key_value import changed_settings, settings_line
+from dfl_unlearn._core.key_value import changed_settings, format_settings_line
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.evidence import Evidence
@@ -22,14 +22,14 @@ from dfl_unlearn.data.evaluation_subset import describe_test_subset
 from dfl_unlearn.data.forget import ForgetRequest, describe_request
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
-from dfl_unlearn.engine.rounds.history import peer_scores
+from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
 from dfl_unlearn.engine.run import CarriedOut, TrainedRun, describe_scoring
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InsecureNoiseError, RefusedError, UnknownNameError
 from dfl_unlearn.registry import JoinedRegistry, Registry
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.certificates.noise_modes import simulated_releases
+from dfl_unlearn.unlearning.certificates.noise_modes import requests_with_seeded_noise
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.requests.delivery_progress import RequestProgress, Residual
 from dfl_unlearn.unlearning.single_model.interface import (
@@ -168,7 +168,7 @@ class Outcome:
                 noise from an earlier release in the ledger.
         """
         claim = self.certificate
-        carried = [*simulated_releases(self.ledger)]
+        carried = [*requests_with_seeded_noise(self.ledger)]
         if claim is not None and claim.noise_std > 0:
             carried += [claim.request_id] if claim.noise_mode == "simulated" else []
         if secure and carried:
@@ -196,7 +196,7 @@ class Outcome:
 
     def __repr__(self) -> str:
         """Return the protocol, request and certificate status in one line."""
-        return validate.clean(
+        return validate.strip_control_chars(
             f"Outcome({self.label} on {self.request!r}: "
             f"{format_certificate_status(self.certificate)})"
         )
@@ -204,7 +204,9 @@ class Outcome:
     def _repr_html_(self) -> str:
         """Return the summary and the certificate as HTML, for notebooks."""
         title = html.escape(
-            validate.clean(f"{self.label} on request {self.request.request_id}")
+            validate.strip_control_chars(
+                f"{self.label} on request {self.request.request_id}"
+            )
             + ("" if self.status == "complete" else f": {self.status}")
         )
         cells = "".join(
@@ -350,7 +352,7 @@ unlearners: Registry[UnlearningProtocol] = _UnlearnerRegistry(
 
 def format_settings(protocol: UnlearningProtocol) -> str:
     """Format a protocol's epsilon and non-default hyperparameters as ``key=value``."""
-    return settings_line(changed_settings(protocol, always=("epsilon",)))
+    return format_settings_line(changed_settings(protocol, always=("epsilon",)))
 
 
 def format_certificate_status(certificate: Certificate | None) -> str:
@@ -402,7 +404,7 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     said = [str(text) for key, text in outcome.info.items() if key.startswith("note")]
     if said or outcome.notes:
         facts["notes"] = " ".join([*said, "; ".join(outcome.notes)]).strip()
-    return {key: validate.clean(text) for key, text in facts.items()}
+    return {key: validate.strip_control_chars(text) for key, text in facts.items()}
 
 
 def _format_forget_size(outcome: Outcome) -> str:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from dfl_unlearn.engine.messages.simulated_time import (
     protocol_seconds,
-    unattributed_work,
+    unattributed_sample_gradients,
 )
 
 if TYPE_CHECKING:
@@ -94,8 +94,8 @@ def add_communication_cost(
     # Gradients that the log assigns to no peer count as the requester's. That cannot
     # be assumed after training rounds; the number of peers is then unknown.
     n, samples, rounding = run.topology.n, cost.gradient_evaluations, cost.rounds / 2
-    each = log.computed(n)
-    rest = unattributed_work(log, n, samples, rounding)
+    each = log.sample_gradients_per_peer(n)
+    rest = unattributed_sample_gradients(log, n, samples, rounding)
     unknown = rest > 0 and cost.rounds > 0 and not each.any()
     each[requester] += rest
     return replace(

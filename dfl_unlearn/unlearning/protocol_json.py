@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from typing import Any
 
-from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.stored_fields import (
     MEANT,
     implied_legacy_fields,
+    settings_to_dicts,
     stored_fields,
-    to_tables,
 )
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.registry import Registry
@@ -24,14 +24,14 @@ REGISTRIES: dict[Any, Registry[Any]] = {
 
 def form_of(protocol: UnlearningProtocol) -> dict[str, Any]:
     """Return a protocol's name and fields as JSON values; see ``protocol_of``."""
-    tables = to_tables(stored_fields(protocol), (methods,))
+    tables = settings_to_dicts(stored_fields(protocol), (methods,))
     return {"use": unlearners.name_of(protocol), **tables}
 
 
 def protocol_of(form: Mapping[str, Any]) -> UnlearningProtocol:
     """Return the protocol that ``form_of`` serialized."""
     kind: Any = UnlearningProtocol
-    protocol: UnlearningProtocol = read_strict(
+    protocol: UnlearningProtocol = parse_dataclass_strict(
         kind, fill_omitted_fields(form), "", registries=REGISTRIES, path="protocol"
     )
     return protocol

@@ -15,7 +15,7 @@ MODULES = {
     "models": (),
     "accounting": (
         "accounting.bounds.deletion_capacity",
-        "accounting.bounds.trajectory",
+        "accounting.bounds.rewind_sensitivity",
     ),
     "engine": (),
     "simulation": (),

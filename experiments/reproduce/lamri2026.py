@@ -60,7 +60,7 @@ from dfl_unlearn.errors import (
     RefusedError,
 )
 from dfl_unlearn.evaluation.view import World, evaluate
-from dfl_unlearn.experiment.trials import planned
+from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline

@@ -55,7 +55,7 @@ from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import RefusedError, UnsupportedModelError
 from dfl_unlearn.evaluation.view import World, evaluate
-from dfl_unlearn.experiment.trials import planned
+from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol

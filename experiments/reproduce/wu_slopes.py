@@ -23,7 +23,7 @@ from fewer_rows import fewer_rows
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, simulate
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.models.curvature.newton import newton_step
-from dfl_unlearn.models.curvature.operators import DiagonalFisher
+from dfl_unlearn.models.curvature.objective_and_operators import DiagonalFisher
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.retain_objective import (

@@ -6,7 +6,7 @@ from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.accounting.rdp import curve_of
+from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.errors import (
     InvalidPrivacyParameterError,
     InvalidTypeError,
@@ -17,7 +17,7 @@ from dfl_unlearn.errors import (
 
 def epsilon_of(rate, noise, steps, delta):
     mechanism = SampledGaussianMechanism(rate=rate, noise_multiplier=noise, steps=steps)
-    return curve_of(mechanism).to_epsilon(delta).epsilon
+    return rdp_curve_of(mechanism).to_epsilon(delta).epsilon
 
 
 @pytest.mark.long

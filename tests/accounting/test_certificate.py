@@ -9,12 +9,12 @@ from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_of,
+    status_from_assumptions,
 )
 from dfl_unlearn.accounting.evidence import Evidence
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
-from dfl_unlearn.accounting.rdp import curve_of
+from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.errors import (
     DflUnlearnError,
     InvalidArgumentError,
@@ -66,19 +66,21 @@ def test_status_follows_from_source_and_state(source, state, is_exact):
         expected = "certified_conditional"
     else:
         expected = "exact" if is_exact else "certified"
-    assert status_of([PROVEN, one], exact=is_exact) == expected
-    assert status_of([one, PROVEN], exact=is_exact) == expected
+    assert status_from_assumptions([PROVEN, one], exact=is_exact) == expected
+    assert status_from_assumptions([one, PROVEN], exact=is_exact) == expected
 
 
 def test_adaptive_requests_and_kept_state_lower_any_status():
     for adaptive, kept, is_exact in itertools.product([False, True], repeat=3):
-        status = status_of([PROVEN], adaptive=adaptive, kept_state=kept, exact=is_exact)
+        status = status_from_assumptions(
+            [PROVEN], adaptive=adaptive, kept_state=kept, exact=is_exact
+        )
         if adaptive or kept:
             assert status == "certified_conditional"
         else:
             assert status == ("exact" if is_exact else "certified")
     bad = Assumption(name="M", value=1.0, source="estimated")
-    assert status_of([bad], adaptive=True, exact=True) == "heuristic"
+    assert status_from_assumptions([bad], adaptive=True, exact=True) == "heuristic"
 
 
 def test_a_certified_claim_has_its_numbers_and_no_reasons():
@@ -239,7 +241,7 @@ def test_impossible_fields_are_refused(changes, error, words):
 
 def test_rdp_certificates_keep_their_curve():
     noise = GaussianMechanism(noise_std=0.4, sensitivity=0.05)
-    curve = curve_of(noise).restrict((2.0, 3.0))
+    curve = rdp_curve_of(noise).restrict((2.0, 3.0))
     epsilon = curve.to_epsilon(1e-5).epsilon
     given = certificate(
         epsilon=epsilon, noise_std=0.4, accountant="rdp", curve=curve, notes=("one",)

@@ -13,7 +13,7 @@ import pytest
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import (
     DEFAULT_ORDERS,
-    curve_of,
+    rdp_curve_of,
     rdp_gaussian,
     rdp_sampled_gaussian,
 )
@@ -63,7 +63,7 @@ def dp_accounting():
 
 
 def curve(rate, noise, steps):
-    return curve_of(
+    return rdp_curve_of(
         SampledGaussianMechanism(rate=rate, noise_multiplier=noise, steps=steps)
     )
 

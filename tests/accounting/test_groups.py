@@ -10,7 +10,7 @@ from scipy.stats import binom
 
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.accounting.rdp import curve_of
+from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.errors import InvalidArgumentError
 
 
@@ -74,12 +74,12 @@ def test_the_bound_is_near_for_equal_records(size, lost):
 
 def test_one_record_is_the_mechanism_itself():
     mechanism = steps(0.1, 2, 30)
-    assert group_curve(mechanism, 1) == curve_of(mechanism)
+    assert group_curve(mechanism, 1) == rdp_curve_of(mechanism)
 
 
 def test_without_sampling_it_is_the_exact_rule_of_gaussians():
     mechanism = steps(1.0, 2, 30)
-    assert group_curve(mechanism, 7) == curve_of(mechanism).group(7)
+    assert group_curve(mechanism, 7) == rdp_curve_of(mechanism).group(7)
 
 
 @pytest.mark.long
@@ -96,7 +96,7 @@ def test_more_records_cost_more(rate, noise, times):
 def test_it_is_never_above_one_coin_for_all():
     for rate, noise, size in [(0.05, 4, 8), (0.9, 5, 4), (0.3, 1, 3)]:
         curve = group_curve(steps(rate, noise, 3), size)
-        whole = curve_of(steps(1 - (1 - rate) ** size, noise / size, 3))
+        whole = rdp_curve_of(steps(1 - (1 - rate) ** size, noise / size, 3))
         assert (curve.values <= whole.values * (1 + 1e-12)).all()
 
 

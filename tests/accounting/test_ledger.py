@@ -19,14 +19,14 @@ from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.ledger.privacy_ledger import (
     PrivacyBudget,
     PrivacyLedger,
-    colluding,
+    colluding_observer_id,
 )
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     GaussianMechanism,
     SampledGaussianMechanism,
 )
-from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
+from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
 from dfl_unlearn.errors import (
     AdjacencyMismatchError,
     CorruptStateError,
@@ -125,13 +125,13 @@ def test_colluding_observers_have_the_union_and_shared_noise_counts_once():
     ledger = PrivacyLedger()
     ledger.charge("r1", "peer:2", BOTH, RELEASE)
     together = ledger.spent("peer:2", "{peer:0,peer:3}")
-    assert together == ledger.spent("peer:2", "peer:0") == curve_of(RELEASE)
+    assert together == ledger.spent("peer:2", "peer:0") == rdp_curve_of(RELEASE)
     ledger.charge("r2", "peer:2", ("{peer:0,peer:4}",), RELEASE)
-    assert ledger.spent("peer:2", "peer:0") == curve_of(RELEASE)
-    assert ledger.spent("peer:2", "{peer:0,peer:4}") == 2 * curve_of(RELEASE)
+    assert ledger.spent("peer:2", "peer:0") == rdp_curve_of(RELEASE)
+    assert ledger.spent("peer:2", "{peer:0,peer:4}") == 2 * rdp_curve_of(RELEASE)
     ledger.charge("r3", "peer:2", ("public",), RELEASE)
-    assert ledger.spent("peer:2", "peer:9") == curve_of(RELEASE)
-    assert ledger.spent("peer:2", "public") == curve_of(RELEASE)
+    assert ledger.spent("peer:2", "peer:9") == rdp_curve_of(RELEASE)
+    assert ledger.spent("peer:2", "public") == rdp_curve_of(RELEASE)
 
 
 def test_accounts_of_other_mechanisms_are_their_renyi_sum():
@@ -140,7 +140,9 @@ def test_accounts_of_other_mechanisms_are_their_renyi_sum():
     epsilon = ledger.epsilon("peer:2", "peer:0", 1e-5)
     assert epsilon == pytest.approx(0.4775539008, abs=2e-10)  # not the exact 0.434
     ledger.charge("b", "peer:2", BOTH, RELEASE)
-    assert ledger.spent("peer:2", "peer:0") == curve_of(GRIDDED) + curve_of(RELEASE)
+    assert ledger.spent("peer:2", "peer:0") == rdp_curve_of(GRIDDED) + rdp_curve_of(
+        RELEASE
+    )
     full = GaussianMechanism(noise_std=5.0, sensitivity=1.0, adjacency="add_remove")
     for k in range(3):
         ledger.charge(f"r{k}", "*", ("public",), full)
@@ -193,7 +195,7 @@ def test_the_same_release_is_charged_once_per_observer():
     assert more.stream == first.stream
     assert len(ledger.entries) == 2
     for observer in ("peer:0", "peer:3", "{peer:0,peer:3}"):
-        assert ledger.spent("peer:2", observer) == curve_of(RELEASE)
+        assert ledger.spent("peer:2", observer) == rdp_curve_of(RELEASE)
 
 
 def test_a_known_release_cannot_get_other_noise():
@@ -211,7 +213,7 @@ def test_several_owners_share_one_release_and_its_noise():
     entries = ledger.charge_owners("r1", ("peer:2", "peer:5"), BOTH, RELEASE)
     assert [entry.owner for entry in entries] == ["peer:2", "peer:5"]
     assert {entry.stream for entry in entries} == {"unlearn-noise/peer:2/r1/0/0"}
-    assert ledger.spent("peer:5", "peer:0") == curve_of(RELEASE)
+    assert ledger.spent("peer:5", "peer:0") == rdp_curve_of(RELEASE)
     assert ledger.charge("r1", "peer:2", BOTH, RELEASE).draw == 1
 
 
@@ -248,12 +250,12 @@ def test_reserved_and_aborted_entries_stay_spent_unless_noise_never_existed():
     ledger.charge("r2", "peer:2", BOTH, RELEASE)
     (aborted,) = ledger.abort("r2", note="no neighbour was online")
     assert aborted.state == "aborted"
-    assert ledger.spent("peer:2", "peer:0") == 2 * curve_of(RELEASE)
+    assert ledger.spent("peer:2", "peer:0") == 2 * rdp_curve_of(RELEASE)
     ledger.charge("r3", "peer:2", BOTH, RELEASE)
     ledger.abort("r3", noise_drawn=False)
-    assert ledger.spent("peer:2", "peer:0") == 2 * curve_of(RELEASE)
+    assert ledger.spent("peer:2", "peer:0") == 2 * rdp_curve_of(RELEASE)
     assert ledger.charge("r3", "peer:2", BOTH, RELEASE).draw == 1
-    assert ledger.spent("peer:2", "peer:0") == 3 * curve_of(RELEASE)
+    assert ledger.spent("peer:2", "peer:0") == 3 * rdp_curve_of(RELEASE)
 
 
 def test_a_release_whose_noise_never_existed_is_charged_when_it_is_made_after_all():
@@ -261,7 +263,7 @@ def test_a_release_whose_noise_never_existed_is_charged_when_it_is_made_after_al
     ledger.charge("r1", "peer:2", BOTH, RELEASE, release_id="r1/model")
     ledger.abort("r1", noise_drawn=False)
     ledger.charge("r1", "peer:2", BOTH, RELEASE, release_id="r1/model")
-    assert ledger.spent("peer:2", "peer:0") == curve_of(RELEASE)
+    assert ledger.spent("peer:2", "peer:0") == rdp_curve_of(RELEASE)
 
 
 def test_only_open_reservations_can_be_settled():
@@ -287,7 +289,9 @@ def test_a_larger_set_of_observers_never_has_spent_less(seed):
         ledger.charge(f"r{k}", "peer:9", names, shift)
     peers = rng.permutation(6)
     totals = [
-        ledger.epsilon("peer:9", colluding(int(i) for i in peers[: k + 1]), 1e-5)
+        ledger.epsilon(
+            "peer:9", colluding_observer_id(int(i) for i in peers[: k + 1]), 1e-5
+        )
         for k in range(6)
     ]
     assert totals == sorted(totals)
@@ -452,7 +456,7 @@ def test_a_filter_counts_at_one_order_that_was_fixed_before():
     ledger = PrivacyLedger(budget, adaptive_costs=True)
     assert ledger.filter_order == 5.4  # where one Gaussian of noise 1 has its best
     ledger.charge("r1", "peer:2", BOTH, RELEASE)
-    at = curve_of(RELEASE, [5.4]).to_epsilon(1e-5).epsilon
+    at = rdp_curve_of(RELEASE, [5.4]).to_epsilon(1e-5).epsilon
     assert ledger.epsilon("peer:2", "peer:0", 1e-5) == at
     assert at > PrivacyLedger().fork().merge(ledger).epsilon("peer:2", "peer:0", 1e-5)
     assert {row.epsilon for row in ledger.table()} == {at, 0.0}
@@ -504,13 +508,13 @@ def test_what_is_private_for_any_record_has_its_own_epsilon():
     assert ledger.public_epsilon("peer:0", 1e-5) is None
     ledger.charge("train", "*", ("peer:0",), TRAINING, noise_purpose="train-noise")
     one = ledger.public_epsilon("peer:0", 1e-5)
-    assert one == curve_of(TRAINING).to_epsilon(1e-5).epsilon
+    assert one == rdp_curve_of(TRAINING).to_epsilon(1e-5).epsilon
     assert one == ledger.epsilon("*", "peer:0", 1e-5)
     assert ledger.public_epsilon("peer:9", 1e-5) == 0
     nothing = ledger.spent("*", "peer:9")
     assert nothing == RdpCurve.zero(adjacency="add_remove")
     assert nothing == PrivacyLedger().spent("*", "peer:9")
-    assert nothing + ledger.spent("*", "peer:0") == curve_of(TRAINING)
+    assert nothing + ledger.spent("*", "peer:0") == rdp_curve_of(TRAINING)
     assert ledger.epsilon("peer:2", "peer:3", 1e-5) == pytest.approx(0.4344163801)
 
 
@@ -525,7 +529,7 @@ def test_several_records_at_once_pay_the_group_rule():
     full = GaussianMechanism(noise_std=20.0, sensitivity=1.0, adjacency="add_remove")
     ledger.charge("more", "*", BOTH, full)
     both = ledger.public_epsilon("peer:0", 1e-5, group_size=5)
-    added = group_curve(TRAINING, 5) + curve_of(full).group(5)
+    added = group_curve(TRAINING, 5) + rdp_curve_of(full).group(5)
     assert both == added.to_epsilon(1e-5).epsilon
     plain = PrivacyLedger()
     plain.charge("train", "*", BOTH, full)
@@ -548,7 +552,7 @@ def test_merging_forks_counts_each_release_once(tmp_path):
     assert len(both.entries) == len(start.entries) + 3
     assert [e.request_id for e in both.entries[-3:]] == ["a", "b", "c"]
     assert [e.state for e in both.entries[-3:]] == ["committed", "reserved", "aborted"]
-    before = start.spent("peer:2", "peer:0") + 2 * curve_of(RELEASE)
+    before = start.spent("peer:2", "peer:0") + 2 * rdp_curve_of(RELEASE)
     after = both.spent("peer:2", "peer:0")
     np.testing.assert_allclose(after.values, before.values, rtol=1e-14)
     assert both.entries[: len(one.entries)] == one.entries
@@ -565,7 +569,7 @@ def test_merging_takes_the_union_of_observers_and_never_forgets_a_release():
     two.charge("r1", "peer:2", BOTH, RELEASE, release_id="r1/model")
     for both in (one.merge(two), two.merge(one)):
         for observer in (*BOTH, "{peer:0,peer:3}"):
-            assert both.spent("peer:2", observer) == curve_of(RELEASE)
+            assert both.spent("peer:2", observer) == rdp_curve_of(RELEASE)
 
 
 def test_merging_releases_with_other_costs_is_refused():
@@ -838,7 +842,7 @@ def test_a_crashed_attempt_stays_reserved_and_its_retry_gets_fresh_noise(tmp_pat
     after.commit("r1")
     states = [entry.state for entry in PrivacyLedger.load(path).entries]
     assert states == ["reserved", "committed"]
-    assert after.spent("peer:2", "peer:0") == 2 * curve_of(RELEASE)
+    assert after.spent("peer:2", "peer:0") == 2 * rdp_curve_of(RELEASE)
 
 
 def test_a_fork_is_independent_and_may_have_its_own_file(tmp_path):

@@ -5,7 +5,7 @@ import pytest
 from scipy.optimize import lsq_linear
 from scipy.stats import norm
 
-from dfl_unlearn.accounting.bounds.langevin import langevin_shift
+from dfl_unlearn.accounting.bounds.langevin import last_iterate_sensitivity
 from dfl_unlearn.accounting.bounds.network_dp import final_model_rdp
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_epsilon
 from dfl_unlearn.errors import InvalidArgumentError
@@ -57,7 +57,9 @@ def test_ten_noised_projections_cost_the_known_delta():
     ],
 )
 def test_langevin_rounds_cost_the_known_values(c, trained, further, noise, epsilon):
-    shift = langevin_shift(contraction=c, push=0.01, trained=trained, further=further)
+    shift = last_iterate_sensitivity(
+        contraction=c, push=0.01, trained=trained, further=further
+    )
     assert gaussian_epsilon(shift / noise, 1e-5) == pytest.approx(
         epsilon, abs=2 * DIGITS
     )
@@ -67,13 +69,13 @@ def test_langevin_rounds_cost_the_known_values(c, trained, further, noise, epsil
 def test_the_shift_is_that_of_the_best_distances_that_are_not_negative(c):
     steps = c * np.eye(20, 19, -1) - np.eye(20, 19)
     best = lsq_linear(steps, -1.0 * (np.arange(20) < 12), (0, np.inf), method="bvls")
-    found = langevin_shift(contraction=c, push=1.0, trained=12, further=8)
+    found = last_iterate_sensitivity(contraction=c, push=1.0, trained=12, further=8)
     assert 1 <= found / np.sqrt(2 * best.cost) < 1 + 1e-10
 
 
 def test_rounds_that_expand_are_refused():
     with pytest.raises(InvalidArgumentError, match=r"1\.01.*expansive"):
-        langevin_shift(contraction=1.01, push=1.0, trained=5, further=5)
+        last_iterate_sensitivity(contraction=1.01, push=1.0, trained=5, further=5)
 
 
 def integrated_delta(worlds, noise, epsilon):
@@ -116,5 +118,5 @@ def test_a_convex_loss_and_a_push_that_jumps_stay_just_below_the_bound(seed):
         return kept(x) + 0.2 * np.sign(x - edge)
 
     found = integrated_delta([(0, [pushed] * 8 + [kept] * 3), (0, [kept] * 11)], 0.3, 1)
-    mu = langevin_shift(contraction=c, push=0.2, trained=8, further=3) / 0.3
+    mu = last_iterate_sensitivity(contraction=c, push=0.2, trained=8, further=3) / 0.3
     assert gaussian_delta(mu / 2, 1.0) < found <= gaussian_delta(mu, 1.0)

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from oracles.divergences import gaussian_log_density, renyi_divergence
 
-from dfl_unlearn.accounting.approximate_dp import group_privacy, triangle
+from dfl_unlearn.accounting.approximate_dp import dp_triangle_inequality, group_privacy
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_epsilon
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
@@ -18,7 +18,7 @@ from dfl_unlearn.accounting.rdp import (
     DEFAULT_ORDERS,
     EpsilonResult,
     RdpCurve,
-    curve_of,
+    rdp_curve_of,
     rdp_gaussian,
     rdp_sampled_gaussian,
     rdp_to_delta,
@@ -40,7 +40,7 @@ deltas = st.floats(1e-12, 0.4)
 
 def gaussians(noise_multiplier, times=1, orders=DEFAULT_ORDERS):
     mechanism = GaussianMechanism(noise_std=noise_multiplier, sensitivity=1.0)
-    return times * curve_of(mechanism, orders)
+    return times * rdp_curve_of(mechanism, orders)
 
 
 def assert_upper_bound(ours, exact):
@@ -133,15 +133,15 @@ def test_zero_concentrated_privacy_of_nothing_and_of_anything():
 
 
 def test_shift_of_zero_costs_nothing_and_noise_of_zero_costs_everything():
-    nothing = curve_of(GaussianMechanism(noise_std=1.0, sensitivity=0.0))
+    nothing = rdp_curve_of(GaussianMechanism(noise_std=1.0, sensitivity=0.0))
     assert not nothing.values.any()
     assert nothing.to_epsilon(0.0).epsilon == 0
     assert nothing.to_delta(0.0) == 0
-    bare = curve_of(GaussianMechanism(noise_std=0.0, sensitivity=1.0))
+    bare = rdp_curve_of(GaussianMechanism(noise_std=0.0, sensitivity=1.0))
     assert np.isinf(bare.values).all()
     assert bare.to_epsilon(0.5).epsilon == math.inf
     assert bare.to_delta(3.0) == 1.0
-    assert curve_of(GaussianMechanism(noise_std=0.0, sensitivity=0.0)) == nothing
+    assert rdp_curve_of(GaussianMechanism(noise_std=0.0, sensitivity=0.0)) == nothing
 
 
 @given(noise=multipliers, seed=st.integers(0, 2**32 - 1))
@@ -210,7 +210,7 @@ def test_epsilon_monotone_with_sampling(rate, noise, more, steps, delta):
 
 def test_composition_algebra_of_different_mechanisms():
     x, y = sampled(0.1, 2.0, steps=3), sampled(0.02, 0.8, steps=7)
-    z = curve_of(
+    z = rdp_curve_of(
         GaussianMechanism(noise_std=5.0, sensitivity=1.0, adjacency="add_remove")
     )
     np.testing.assert_allclose(((x + y) + z).values, (x + (y + z)).values, rtol=1e-14)
@@ -257,7 +257,7 @@ def test_delta_of_zero_proves_nothing():
 
 def test_adjacency_mismatch():
     unlearn = gaussians(1.0)
-    other = curve_of(
+    other = rdp_curve_of(
         GaussianMechanism(noise_std=1.0, sensitivity=1.0, adjacency="replace_one")
     )
     with pytest.raises(AdjacencyMismatchError, match="'unlearn' curve with a 'replace"):
@@ -269,7 +269,7 @@ def test_adjacency_mismatch():
 
 
 def sampled(rate, noise, steps=1):
-    return curve_of(
+    return rdp_curve_of(
         SampledGaussianMechanism(rate=rate, noise_multiplier=noise, steps=steps)
     )
 
@@ -277,10 +277,10 @@ def sampled(rate, noise, steps=1):
 def test_exchanging_a_record_is_a_gaussian_of_twice_the_shift():
     one = GaussianMechanism(noise_std=3.0, sensitivity=1.0, adjacency="add_remove")
     two = GaussianMechanism(noise_std=3.0, sensitivity=2.0, adjacency="replace_one")
-    exchanged = curve_of(one).to_adjacency("replace_one")
+    exchanged = rdp_curve_of(one).to_adjacency("replace_one")
     assert exchanged.adjacency == "replace_one"
-    np.testing.assert_allclose(exchanged.values, curve_of(two).values, rtol=1e-12)
-    assert exchanged + curve_of(two) == curve_of(two) + exchanged
+    np.testing.assert_allclose(exchanged.values, rdp_curve_of(two).values, rtol=1e-12)
+    assert exchanged + rdp_curve_of(two) == rdp_curve_of(two) + exchanged
 
 
 @pytest.mark.parametrize("rate", [0.05, 0.4])
@@ -313,7 +313,7 @@ def test_what_is_private_for_any_record_is_private_for_a_forgotten_one():
     with pytest.raises(GroupPrivacyError, match="whole forget set"):
         training.to_adjacency("unlearn", group_size=2)
     full = SampledGaussianMechanism(rate=1.0, noise_multiplier=6.0)
-    three = curve_of(full).to_adjacency("unlearn", group_size=3)
+    three = rdp_curve_of(full).to_adjacency("unlearn", group_size=3)
     np.testing.assert_allclose(three.values, gaussians(2.0).values, rtol=1e-12)
 
 
@@ -402,24 +402,24 @@ def test_a_curve_cannot_be_changed_or_marked_gaussian_falsely():
 
 def test_sampled_steps_cost_their_number_times_one_step():
     mechanism = SampledGaussianMechanism(rate=0.1, noise_multiplier=2.0, steps=50)
-    curve = curve_of(mechanism)
+    curve = rdp_curve_of(mechanism)
     one = rdp_sampled_gaussian(DEFAULT_ORDERS, 0.1, 2.0)
     np.testing.assert_array_equal(curve.values, 50 * one)
     assert curve.adjacency == "add_remove"
     assert not curve.gaussian_like
     always = SampledGaussianMechanism(rate=1, noise_multiplier=5.0, steps=3)
-    assert curve_of(always).gaussian_like
+    assert rdp_curve_of(always).gaussian_like
     unlearn = replace(always, adjacency="unlearn")
-    assert curve_of(unlearn) == gaussians(5.0, times=3)
+    assert rdp_curve_of(unlearn) == gaussians(5.0, times=3)
 
 
 def test_discrete_noise_costs_what_continuous_noise_does():
     rough = DiscreteGaussianMechanism(noise_std=0.4, grid=2**-12, sensitivity=0.05)
     smooth = GaussianMechanism(noise_std=0.4, sensitivity=0.05)
-    assert curve_of(rough) == curve_of(smooth)
+    assert rdp_curve_of(rough) == rdp_curve_of(smooth)
     assert rough.rho == pytest.approx(0.05**2 / (2 * 0.4**2))
     still = DiscreteGaussianMechanism(noise_std=1.0, grid=0.5, sensitivity=0)
-    assert (still.rho, curve_of(still)) == (0.0, RdpCurve.zero())
+    assert (still.rho, rdp_curve_of(still)) == (0.0, RdpCurve.zero())
 
 
 def discrete_divergence(shift, std, order):
@@ -437,7 +437,7 @@ def discrete_divergence(shift, std, order):
 @pytest.mark.parametrize("order", [1.5, 2.0, 8.0])
 def test_discrete_cost_is_above_the_summed_divergence(order, shift, std):
     release = DiscreteGaussianMechanism(noise_std=std, grid=1.0, sensitivity=shift)
-    (ours,) = curve_of(release, [order]).values
+    (ours,) = rdp_curve_of(release, [order]).values
     exact = discrete_divergence(shift, std, order)
     assert exact <= ours * (1 + 1e-12)
     if std == 7.0:
@@ -446,7 +446,7 @@ def test_discrete_cost_is_above_the_summed_divergence(order, shift, std):
 
 def test_unknown_mechanisms_are_refused():
     with pytest.raises(UnsupportedMechanismError, match="got float"):
-        curve_of(1.0)
+        rdp_curve_of(1.0)
 
 
 @pytest.mark.parametrize(
@@ -495,9 +495,13 @@ def test_group_and_triangle_of_bare_pairs_meet_the_oracles():
         (1.5, 5.3670030992e-6), abs=1e-16
     )
     claim = (1.0, 1e-5)
-    assert triangle(claim, claim) == pytest.approx((2, 3.7182818285e-5), abs=1e-15)
+    assert dp_triangle_inequality(claim, claim) == pytest.approx(
+        (2, 3.7182818285e-5), abs=1e-15
+    )
     half = (0.5, 1e-6)
-    assert triangle(half, half) == pytest.approx((1, 2.6487212707e-6), abs=1e-16)
+    assert dp_triangle_inequality(half, half) == pytest.approx(
+        (1, 2.6487212707e-6), abs=1e-16
+    )
     assert group_privacy(0.3, 0.0, 4) == pytest.approx((1.2, 0.0))
-    uneven = triangle((0.1, 1e-3), (2.0, 0.0))
+    uneven = dp_triangle_inequality((0.1, 1e-3), (2.0, 0.0))
     assert uneven[1] == pytest.approx(1e-3 * math.exp(2))

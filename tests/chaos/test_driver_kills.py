@@ -12,7 +12,7 @@ import numpy as np
 import psutil
 import pytest
 
-from dfl_unlearn._core.kill_hook import FAULT
+from dfl_unlearn._core.crash_test_hook import FAULT
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 

@@ -8,7 +8,7 @@ import torch
 
 from dfl_unlearn import cli
 from dfl_unlearn.evaluation.audits.result import AuditResult
-from dfl_unlearn.evaluation.audits.storage import load_audits, save_audit
+from dfl_unlearn.evaluation.audits.save_results import load_audits, save_audit
 from dfl_unlearn.reporting.report import write_report
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant

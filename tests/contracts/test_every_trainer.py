@@ -23,11 +23,11 @@ from trainings import (
 )
 
 from dfl_unlearn import ExecutionConfig, ForgetRequest, load_run, resume, unlearn
-from dfl_unlearn._core.kill_hook import FAULT
+from dfl_unlearn._core.crash_test_hook import FAULT
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain
-from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.tracing.independent_trainings import train_replicas
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 pytestmark = pytest.mark.long

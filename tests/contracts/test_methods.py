@@ -19,13 +19,13 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import methods
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     only,
     row_methods,
     uses_of,
 )
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 REQUESTS = {
     "samples": ForgetRequest.samples(peer=0, indices=[0, 3, 5, 8]),

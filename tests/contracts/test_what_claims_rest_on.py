@@ -16,7 +16,7 @@ from torch import nn
 from worlds import BOUND, SETTINGS, asked_in, trained
 
 from dfl_unlearn.accounting.certificate import CLAIMED
-from dfl_unlearn.data.datasets import scaling_assumption
+from dfl_unlearn.data.datasets import standardization_assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
@@ -34,8 +34,8 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import untrained_params
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 SURE = ("exact", "certified")
 every_entry = pytest.mark.parametrize("name", ENTRIES)
@@ -58,7 +58,7 @@ def claims_of(name, change=lambda run: run):
 def scaled(run):
     """The run on data that are scaled by statistics of the forgotten rows too."""
     return run.replaced(
-        data=replace(run.data, condition=scaling_assumption("all rows"))
+        data=replace(run.data, condition=standardization_assumption("all rows"))
     )
 
 

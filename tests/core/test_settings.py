@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from dfl_unlearn._core.key_value import (
     changed_settings,
     distinguishing_settings,
-    settings_line,
+    format_settings_line,
 )
 
 
@@ -45,19 +45,19 @@ def test_another_class_is_named():
 
 def test_words_are_those_of_the_command_line_and_have_no_spaces():
     settings = {"epsilon": 0.5, "scope": "view", "on": True, "names": ("a b", "ü")}
-    line = settings_line(settings)
+    line = format_settings_line(settings)
     assert line == 'epsilon=0.5 scope=view on=true names=["a\\u0020b","ü"]'
     assert len(line.split()) == len(settings)
 
 
 def test_equal_numbers_give_equal_words_and_texts_that_look_like_them_do_not():
-    assert settings_line({"n": 1}) == settings_line({"n": 1.0}) == "n=1"
-    assert settings_line({"n": "1"}) != "n=1"
-    assert settings_line({"n": "true"}) != settings_line({"n": True})
+    assert format_settings_line({"n": 1}) == format_settings_line({"n": 1.0}) == "n=1"
+    assert format_settings_line({"n": "1"}) != "n=1"
+    assert format_settings_line({"n": "true"}) != format_settings_line({"n": True})
 
 
 def test_objects_without_a_text_of_their_own_are_their_class():
-    assert settings_line({"x": object()}) == "x=object"
+    assert format_settings_line({"x": object()}) == "x=object"
 
 
 def test_what_differs_is_what_remains():

@@ -119,23 +119,28 @@ def test_a_name_may_not_end_with_a_line_break():
 
 
 def test_shown_values_are_short_and_harmless():
-    assert validate.show(0.5) == "0.5"
-    assert len(validate.show("x" * 1000)) == 200
-    assert validate.show("x" * 1000).endswith("...")
-    assert "\x1b" not in validate.show("\x1b[31mred")
-    assert "\u202e" not in validate.show("abc\u202edef")
-    assert validate.show(10**5000) == "a number with 5001 digits"
+    assert validate.safe_repr(0.5) == "0.5"
+    assert len(validate.safe_repr("x" * 1000)) == 200
+    assert validate.safe_repr("x" * 1000).endswith("...")
+    assert "\x1b" not in validate.safe_repr("\x1b[31mred")
+    assert "\u202e" not in validate.safe_repr("abc\u202edef")
+    assert validate.safe_repr(10**5000) == "a number with 5001 digits"
 
 
 def test_clean_text_has_no_control_or_direction_characters():
-    assert validate.clean("a\x00b\x1b[2J\u200fc\u2028d\ne") == "ab[2Jcde"
+    assert validate.strip_control_chars("a\x00b\x1b[2J\u200fc\u2028d\ne") == "ab[2Jcde"
 
 
 def test_text_for_a_terminal_has_no_control_or_invisible_letters():
     hidden = "\x00\x1b[31m\x9b\u200b\u202e\u2066\ufeff\xad\u061c\U000e0041\udc80"
-    assert validate.clean(f"a{hidden}b") == "a[31mb"
-    assert validate.clean("Ärger ∞ 东京 🙂 x_1 $5") == "Ärger ∞ 东京 🙂 x_1 $5"
-    validate.clean("x\udcff").encode()  # undecodable bytes of a command line
+    assert validate.strip_control_chars(f"a{hidden}b") == "a[31mb"
+    assert (
+        validate.strip_control_chars("Ärger ∞ 东京 🙂 x_1 $5")
+        == "Ärger ∞ 东京 🙂 x_1 $5"
+    )
+    validate.strip_control_chars(
+        "x\udcff"
+    ).encode()  # undecodable bytes of a command line
 
 
 @pytest.mark.parametrize("name", ["con", "NUL", "Com1", "lpt9.log", "aux.x.y"])

@@ -9,8 +9,8 @@ import torch
 from networks import blobs
 from torch import nn
 
-from dfl_unlearn.data.features import frozen_features, random_features
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.frozen_features import frozen_features, random_features
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.d_sgd import DSgd

@@ -12,7 +12,7 @@ import torch
 from PIL import Image
 
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.data.formats import parquet
+from dfl_unlearn.data.formats import parquet_images
 from dfl_unlearn.errors import (
     DataError,
     DflUnlearnError,
@@ -139,7 +139,7 @@ def test_shards_are_read_in_the_order_of_their_names(tmp_path):
 def test_a_slice_is_a_fixed_part_of_larger_ones_across_shards_and_batches(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(parquet, "_BATCH", 3)
+    monkeypatch.setattr(parquet_images, "_BATCH", 3)
     images = pixels(40, (2, 2, 3))
     for k in range(2):
         rows = slice(20 * k, 20 * k + 20)
@@ -374,7 +374,7 @@ def test_columns_of_one_name_are_refused(tmp_path):
 )
 def test_sizes_are_capped(tmp_path, monkeypatch, limit, value, message):
     pair(tmp_path, pixels(3), [0, 1, 0])
-    monkeypatch.setattr(parquet, limit, value)
+    monkeypatch.setattr(parquet_images, limit, value)
     with pytest.raises(InputTooLargeError, match=message):
         build(tmp_path)
 

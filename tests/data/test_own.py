@@ -20,9 +20,9 @@ from torchvision import transforms
 from torchvision.datasets import CIFAR10, MNIST, FakeData
 
 from dfl_unlearn.data.datasets import Dataset
-from dfl_unlearn.data.features import random_features
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.formats import in_memory
+from dfl_unlearn.data.frozen_features import random_features
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DataError, ResourceError
 

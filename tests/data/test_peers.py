@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.data.features import random_features
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.frozen_features import random_features
 from dfl_unlearn.data.peers import PeerData, TensorBatch
 from dfl_unlearn.errors import (
     DataError,

@@ -9,7 +9,7 @@ import torch
 from torch.nn.functional import interpolate, normalize
 
 from dfl_unlearn import PeerData, load_run, simulate
-from dfl_unlearn.accounting.certificate import status_of
+from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.data.extractors import hub, pretrained, provenance
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
@@ -145,9 +145,12 @@ def test_only_rows_younger_than_known_weights_are_certified(bert, monkeypatch):
         data = messages().dated(["2025-05-05"] * 3 + [first])
         return data.with_features(bert, saw=saw).extractor
 
-    assert status_of([claim("2024-01-01")]) == "certified"
+    assert status_from_assumptions([claim("2024-01-01")]) == "certified"
     assert claim("2024-01-01") == claim("2025-02-02")  # it does not tell the dates
-    assert status_of([claim("2024-01-01", saw=None)]) == "certified_conditional"
+    assert (
+        status_from_assumptions([claim("2024-01-01", saw=None)])
+        == "certified_conditional"
+    )
     with pytest.raises(DataError, match="samples created after 2023"):
         claim("2023-12-31")
     with pytest.raises(DataError, match="the creation date of each sample"):

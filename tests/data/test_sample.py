@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.evaluation_subset import evaluation_size, subsample_test_set
+from dfl_unlearn.data.evaluation_subset import num_test_samples_used, subsample_test_set
 
 
 def batch(rows):
@@ -18,7 +18,7 @@ def batch(rows):
     [(10_000, 1_000, 10_000), (10_000, 10_000, 2_000), (60_000, 10**6, 1_000)],
 )
 def test_answers_are_bounded_but_every_peer_has_a_thousand_rows(rows, peers, count):
-    assert evaluation_size(rows, peers) == count
+    assert num_test_samples_used(rows, peers) == count
 
 
 def test_small_networks_see_the_test_set_itself():

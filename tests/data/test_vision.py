@@ -14,7 +14,7 @@ import torch
 from PIL import Image
 
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.data.formats import vision
+from dfl_unlearn.data.formats import mnist_cifar
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,
@@ -172,7 +172,7 @@ def write_batches(base, monkeypatch=None, rows=2):
     folder = base / "cifar-10-batches-py"
     folder.mkdir(parents=True)
     digests = {}
-    for k, name in enumerate(vision._CIFAR_MD5):
+    for k, name in enumerate(mnist_cifar._CIFAR_MD5):
         entry = {
             "data": np.full((rows, 3072), k, dtype=np.uint8),
             "labels": [k % 10] * rows,
@@ -182,7 +182,7 @@ def write_batches(base, monkeypatch=None, rows=2):
         (folder / name).write_bytes(pickle.dumps(entry))
         digests[name] = hashlib.md5((folder / name).read_bytes()).hexdigest()
     if monkeypatch is not None:
-        monkeypatch.setattr(vision, "_CIFAR_MD5", digests)
+        monkeypatch.setattr(mnist_cifar, "_CIFAR_MD5", digests)
     return folder
 
 
@@ -202,7 +202,7 @@ def write_tables(base, pixel=7, side=32):
 def test_published_digests_are_torchvisions():
     from torchvision.datasets import CIFAR10
 
-    assert dict([*CIFAR10.train_list, *CIFAR10.test_list]) == vision._CIFAR_MD5
+    assert dict([*CIFAR10.train_list, *CIFAR10.test_list]) == mnist_cifar._CIFAR_MD5
 
 
 @pytest.mark.parametrize("below", ["", "cifar10"])

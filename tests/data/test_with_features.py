@@ -10,16 +10,20 @@ import torch
 from torch import nn
 
 from dfl_unlearn import PeerData, evaluate, load_run, simulate, unlearn
-from dfl_unlearn.accounting.certificate import status_of
+from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.extractors.cache import features_folder
-from dfl_unlearn.data.features import frozen_features, random_features
 from dfl_unlearn.data.formats.texts import pack_texts, unpack_texts
+from dfl_unlearn.data.frozen_features import frozen_features, random_features
 from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import DataError, DflUnlearnError
-from dfl_unlearn.experiment import build_parts, read_experiment, to_config
+from dfl_unlearn.experiment import (
+    build_topology_data_model,
+    experiment_from_dict,
+    to_config,
+)
 
 DIGITS = PeerData.load("digits", peers=4)
 TABLE = pd.DataFrame(
@@ -106,7 +110,10 @@ def test_a_peers_row_changes_no_bit_of_any_other(extractor, options):
     ],
 )
 def test_the_status_follows_from_what_was_seen(extractor, options, status):
-    assert status_of([DIGITS.with_features(extractor, **options).extractor]) == status
+    assert (
+        status_from_assumptions([DIGITS.with_features(extractor, **options).extractor])
+        == status
+    )
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -123,7 +130,7 @@ def test_a_peers_row_is_refused_as_a_public_one_in_any_type(dtype):
 
 def test_a_second_extractor_does_not_hide_what_the_first_saw():
     first = frozen_features(DIGITS, Counting(), name="mine", saw="these_data")
-    assert status_of([random_features(first, 8).condition]) == "heuristic"
+    assert status_from_assumptions([random_features(first, 8).condition]) == "heuristic"
     with pytest.raises(DataError, match="call with_features only once"):
         first.with_features("random")
 
@@ -134,8 +141,8 @@ def test_peers_own_test_rows_are_no_public_rows():
         data.with_features("random", centre=centre) for centre in (None, False, True)
     )
     assert usual.fingerprint() == plain.fingerprint()
-    assert status_of([usual.extractor]) == "certified"
-    assert status_of([centred.extractor]) == "certified_conditional"
+    assert status_from_assumptions([usual.extractor]) == "certified"
+    assert status_from_assumptions([centred.extractor]) == "certified_conditional"
 
 
 def test_only_rows_that_are_new_are_computed(capsys):
@@ -241,13 +248,13 @@ def test_a_head_learns_a_backdoor_and_forgets_it_with_a_certificate(tmp_path):
 
 def test_a_file_gives_the_features_of_the_call():
     table = {"data": {"features": {"use": "random", "width": 16, "whiten": 4}}}
-    experiment = read_experiment({**table, "model": {"use": "head"}})
-    assert read_experiment(to_config(experiment)) == experiment
+    experiment = experiment_from_dict({**table, "model": {"use": "head"}})
+    assert experiment_from_dict(to_config(experiment)) == experiment
     same = PeerData.load("digits", peers=8).with_features("random", width=16, whiten=4)
-    assert build_parts(experiment)[1].fingerprint() == same.fingerprint()
+    assert build_topology_data_model(experiment)[1].fingerprint() == same.fingerprint()
     assert experiment.training == converging(same, "head")
     with pytest.raises(DflUnlearnError, match=r"data\.features\.pixels"):
-        read_experiment({"data": {"features": {"use": "resnet18", "pixels": 0}}})
+        experiment_from_dict({"data": {"features": {"use": "resnet18", "pixels": 0}}})
 
 
 def test_a_trigger_is_planted_in_images_and_not_in_their_features():

@@ -20,7 +20,7 @@ from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
-from dfl_unlearn.engine.training.memory import training_memory
+from dfl_unlearn.engine.training.memory_estimate import training_memory
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     ResourceError,
@@ -32,7 +32,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.schedules import schedules
-from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.tracing.independent_trainings import train_replicas
 
 TRAININGS = {
     "epochs": {"local": LocalSteps(epochs=1)},
@@ -358,7 +358,7 @@ def test_the_estimate_covers_what_the_gpu_holds(monkeypatch, data, training, ker
     with StandIn().as_gpu(monkeypatch) as gpu:
         simulate("ring", data, model, config)
         (there,) = training_memory(data, model, config, ExecutionConfig()).beside
-    assert 0.9 * gpu.peak < there.coming < 2 * gpu.peak
+    assert 0.9 * gpu.peak < there.bytes_to_allocate < 2 * gpu.peak
     assert gpu.held == 0
 
 

@@ -9,23 +9,23 @@ from torch import nn
 
 from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
 from dfl_unlearn.data import evaluation_subset
-from dfl_unlearn.engine.rounds import history
-from dfl_unlearn.engine.scoring import per_sample, sampled_estimate
+from dfl_unlearn.engine.rounds import evaluation_history
+from dfl_unlearn.engine.scoring import batched_accuracy, sampled_estimate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.inputs import as_model
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.reporting.terminal import training_lines
 from dfl_unlearn.rng import RngTree
 
 
 def scored_blocks(monkeypatch, method="means"):
-    blocks, means = [], getattr(per_sample.SampleScorer, method)
+    blocks, means = [], getattr(batched_accuracy.SampleScorer, method)
 
     def counted(self, params):
         blocks.append(len(params))
         return means(self, params)
 
-    monkeypatch.setattr(per_sample.SampleScorer, method, counted)
+    monkeypatch.setattr(batched_accuracy.SampleScorer, method, counted)
     return blocks
 
 
@@ -58,8 +58,8 @@ def test_equal_models_are_scored_once(monkeypatch, stacked, computed):
     params = RngTree(0).normal((2, model.size), "init").float()[[0, 0, 0, 1, 0, 0, 1]]
     right = model.predict_all(params, data.test.inputs).argmax(2) == data.test.labels
     blocks = scored_blocks(monkeypatch)
-    monkeypatch.setattr(per_sample, "SCORE_BYTES", 2 * len(data.test) * 10 * 4)
-    scores = history.peer_scores(model, params, data)
+    monkeypatch.setattr(batched_accuracy, "SCORE_BYTES", 2 * len(data.test) * 10 * 4)
+    scores = evaluation_history.peer_scores(model, params, data)
     assert scores.tolist() == right.double().mean(1).tolist()
     assert scores[0] != scores[-1]
     assert blocks == computed
@@ -67,7 +67,7 @@ def test_equal_models_are_scored_once(monkeypatch, stacked, computed):
 
 def test_models_that_differ_in_one_parameter_are_not_taken_for_equal():
     params = torch.eye(200)[[*range(200), 0]]
-    assert per_sample.find_duplicate_models(params).tolist() == [*range(200), 0]
+    assert batched_accuracy.find_duplicate_models(params).tolist() == [*range(200), 0]
 
 
 def test_large_networks_are_estimated_say_so_and_can_take_all_rows(monkeypatch):
@@ -99,7 +99,7 @@ def test_the_estimate_of_peers_that_agree_is_their_score(monkeypatch, name):
     model = as_model(name, data)
     params = model.init(RngTree(1)).repeat(30, 1)
     params[:10] = 100.0  # of peers that have left
-    true = history.peer_scores(model, params, data)
+    true = evaluation_history.peer_scores(model, params, data)
     blocks = scored_blocks(monkeypatch, "rough_means")
     found = sampled_estimate.estimated_scores(
         model, params, data, rng=RngTree(0), left=range(10)
@@ -131,7 +131,9 @@ def test_the_estimated_consensus_has_five_digits(spread, left):
     params = (drawn[0] + spread * drawn[1:]).float()
     params[list(left)] = 7.0
     true = np.delete(params.double().numpy(), list(left), axis=0).var(0).sum()
-    found = sampled_estimate.estimated_consensus(PeerState(params=params), left)
+    found = sampled_estimate.estimated_consensus_distance(
+        PeerState(params=params), left
+    )
     np.testing.assert_allclose(found, true, rtol=1e-5)
 
 
@@ -157,5 +159,7 @@ def test_rough_means_are_the_means_also_where_classes_tie(name):
     draws = torch.Generator().manual_seed(0)
     params = torch.randint(-1, 2, (6, model.size), generator=draws).double()
     params[0], params[1, :-10] = 0, 0
-    scoring = per_sample.SampleScorer(model, data.test, classes=10, like=params)
-    np.testing.assert_array_equal(scoring.rough_means(params), scoring.means(params))
+    scoring = batched_accuracy.SampleScorer(model, data.test, classes=10, like=params)
+    np.testing.assert_array_equal(
+        scoring.approximate_mean_scores(params), scoring.means(params)
+    )

@@ -18,8 +18,8 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.gossip import as_csr, mix
 from dfl_unlearn.engine.threads import blas_report, limited_threads
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
-from dfl_unlearn.engine.training import memory
-from dfl_unlearn.engine.training.memory import training_memory
+from dfl_unlearn.engine.training import memory_estimate
+from dfl_unlearn.engine.training.memory_estimate import training_memory
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -432,8 +432,10 @@ def test_a_model_for_other_data_is_refused(fields, message):
 def test_a_run_that_would_not_fit_into_memory_is_refused(monkeypatch):
     model = models.build("logistic", input_shape=(6,), num_classes=3)
     lean = replace(SHORT, record=RecordPlan(parts=frozenset()))
-    need = training_memory(DATA, model, lean, ExecutionConfig()).coming
-    monkeypatch.setattr(memory, "available_memory", lambda: math.ceil(need / 0.8))
+    need = training_memory(DATA, model, lean, ExecutionConfig()).bytes_to_allocate
+    monkeypatch.setattr(
+        memory_estimate, "available_memory", lambda: math.ceil(need / 0.8)
+    )
     with pytest.raises(ResourceError, match=r"5 peers x 21 parameters need about"):
         simulate("ring", DATA, "logistic", SHORT)
     simulate("ring", DATA, "logistic", lean)  # without checkpoints it fits

@@ -10,7 +10,7 @@ from scipy.stats import norm
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.attack_formulas import (
     auc,
-    balanced_accuracy,
+    best_balanced_accuracy,
     entropy,
     jensen_shannon,
     kullback_leibler,
@@ -76,7 +76,7 @@ def test_shifted_normals_have_their_closed_forms(shift, area, accuracy, found):
     others = norm.ppf((np.arange(20_000) + 0.5) / 20_000)
     members = others + shift
     assert float(auc(members, others)) == pytest.approx(area, abs=2e-4)
-    assert balanced_accuracy(members, others) == pytest.approx(accuracy, abs=2e-4)
+    assert best_balanced_accuracy(members, others) == pytest.approx(accuracy, abs=2e-4)
     assert float(tpr_at_fpr(members, others, 0.01)) == pytest.approx(found, abs=4e-4)
     assert norm.cdf(shift / math.sqrt(2)) == pytest.approx(area, abs=5e-7)
 
@@ -86,7 +86,7 @@ def test_rates_equal_the_loop_over_thresholds(members, others, fpr):
     expected = oracle.tpr_at_fpr(members, others, fpr)
     assert float(tpr_at_fpr(members, others, fpr)) == pytest.approx(expected)
     expected = oracle.balanced_accuracy(members, others)
-    assert balanced_accuracy(members, others) == pytest.approx(expected)
+    assert best_balanced_accuracy(members, others) == pytest.approx(expected)
 
 
 def test_fewer_than_a_hundred_others_allow_no_false_alarm_at_one_percent():

@@ -144,7 +144,7 @@ def test_more_repetitions_use_other_folds_and_draws():
     )
 
     def area(**numbers):
-        return classifier_attacks.population_auc(rows, inside, outside, **numbers)
+        return classifier_attacks.logistic_attack_auc(rows, inside, outside, **numbers)
 
     first = area(repeats=1, undersamplings=1)
     assert area(repeats=1, undersamplings=1) == first
@@ -159,7 +159,7 @@ def test_one_feature_has_the_direction_of_its_fit():
         fitted = LogisticRegression(tol=1e-12).fit(
             (x - x.mean()) / x.std(), [1] * k + [0] * k
         )
-        found = classifier_attacks._single_feature_direction(members, others)
+        found = classifier_attacks._single_feature_weight_sign(members, others)
         assert found == np.sign(fitted.coef_[0]) != 0
 
 

@@ -37,10 +37,10 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import (
     DEMO,
-    build_parts,
+    build_topology_data_model,
     check_requests,
+    experiment_from_dict,
     load_experiment,
-    read_experiment,
     run_experiment,
     to_config,
 )
@@ -231,8 +231,8 @@ def test_defaults_are_filled_and_come_back_the_same(tmp_path):
 
 
 def test_the_demo_comes_back_the_same():
-    demo = read_experiment(DEMO)
-    assert read_experiment(to_config(demo)) == demo
+    demo = experiment_from_dict(DEMO)
+    assert experiment_from_dict(to_config(demo)) == demo
 
 
 def test_every_fault_model_comes_back_from_its_file(tmp_path):
@@ -285,10 +285,10 @@ def test_a_preset_file_stands_for_its_family(tmp_path):
     preset.write_text('generator = "torus"\n[parameters]\nn = 9\n')
     text = GOOD.replace('use = "ring"\nn = 4', f"use = '{preset}'")
     experiment = load(tmp_path, text)
-    assert build_parts(experiment)[0].n == 9
-    assert read_experiment(to_config(experiment)) == experiment
+    assert build_topology_data_model(experiment)[0].n == 9
+    assert experiment_from_dict(to_config(experiment)) == experiment
     with pytest.raises(InvalidArgumentError, match=r"topology: .*unknown field 'm'"):
-        build_parts(load(tmp_path, text, "topology.m=1"))
+        build_topology_data_model(load(tmp_path, text, "topology.m=1"))
 
 
 def test_another_name_drops_the_fields_of_the_former(tmp_path):
@@ -297,7 +297,7 @@ def test_another_name_drops_the_fields_of_the_former(tmp_path):
     assert experiment.topology.use == "complete"
     assert "k" not in experiment.topology.fields
     experiment = load(tmp_path, text, "topology.use=karate-34")
-    assert build_parts(experiment)[0].n == 34
+    assert build_topology_data_model(experiment)[0].n == 34
 
 
 @pytest.mark.parametrize(
@@ -380,7 +380,7 @@ def test_private_training_and_its_baseline_stand_in_a_file(tmp_path):
 def test_parts_are_built_without_writing(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     before = sorted(os.listdir(tmp_path))
-    topology, data, model = build_parts(read_experiment(DEMO))
+    topology, data, model = build_topology_data_model(experiment_from_dict(DEMO))
     assert (topology.n, data.n, model.size) == (8, 8, 650)
     assert sorted(os.listdir(tmp_path)) == before
 
@@ -402,7 +402,7 @@ def test_a_pinned_graph_or_a_file_serves_as_network(tmp_path, named):
         (tmp_path / "mine.txt").write_text("a b\nb c\nc a\nc d\n")
     text = GOOD.replace('use = "ring"\nn = 4', f'use = "{use}"\nmixing = "max-degree"')
     experiment = load(tmp_path, text)
-    topology, data, _ = build_parts(experiment)
+    topology, data, _ = build_topology_data_model(experiment)
     assert topology.n == data.n == (15 if named else 4)
     assert load(tmp_path, to_toml(to_config(experiment)), name="b.toml") == experiment
     with pytest.raises(ConfigError, match=r"topology.nn: unknown key"):
@@ -425,7 +425,7 @@ def test_what_no_training_can_mend_is_refused_before_it(
     tmp_path, forget, protocol, faults, message
 ):
     models = [{"use": "markov-churn", "p_leave": 0.1, "p_return": 0.5}]
-    experiment = read_experiment(
+    experiment = experiment_from_dict(
         {
             "training": {"faults": {"models": models if faults else []}},
             "forget": [{"peer": 1, **forget}],
@@ -438,7 +438,7 @@ def test_what_no_training_can_mend_is_refused_before_it(
 
 
 def test_a_network_that_no_token_can_walk_is_refused_before_training(tmp_path):
-    experiment = read_experiment(
+    experiment = experiment_from_dict(
         {
             "topology": {"use": "exponential", "n": 8},
             "forget": [{"kind": "samples", "peer": 1, "indices": [0]}],
@@ -481,7 +481,7 @@ def test_a_wrong_override_names_its_own_remedy(tmp_path, override, remedy):
 def test_a_token_that_would_strand_is_refused_before_training(
     tmp_path, unlearning, peer, refused
 ):
-    experiment = read_experiment(
+    experiment = experiment_from_dict(
         {
             "topology": {"use": "path", "n": 4},
             "training": {"rounds": 1},
@@ -495,4 +495,4 @@ def test_a_token_that_would_strand_is_refused_before_training(
         else nullcontext()
     )
     with expected:
-        check_requests(experiment, *build_parts(experiment))
+        check_requests(experiment, *build_topology_data_model(experiment))

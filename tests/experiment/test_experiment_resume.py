@@ -13,10 +13,10 @@ from file_faults import killed_at, survivors
 from dfl_unlearn import cli
 from dfl_unlearn.errors import InputFileError, PrivacyBudgetExceededError, RefusedError
 from dfl_unlearn.experiment import (
-    read_experiment,
+    experiment_from_dict,
     resume_experiment,
     run_experiment,
-    trials,
+    run_unlearning,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run
@@ -37,7 +37,7 @@ del TABLE["data"]["fields"]
 
 
 def experiment(**changes):
-    return read_experiment(json.loads(json.dumps({**TABLE, **changes})))
+    return experiment_from_dict(json.loads(json.dumps({**TABLE, **changes})))
 
 
 def quietly(function, *args, **more):
@@ -132,7 +132,7 @@ def test_what_is_complete_is_not_done_again(clean, tmp_path, monkeypatch):
         raise AssertionError("done twice")
 
     for name in ("unlearn", "retrained_reference"):
-        monkeypatch.setattr(trials, name, again)
+        monkeypatch.setattr(run_unlearning, name, again)
     before = (folder / "results.jsonl").read_bytes()
     run, outcomes, tables = resume_experiment(folder)
     assert (folder / "results.jsonl").read_bytes() == before

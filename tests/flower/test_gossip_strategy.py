@@ -56,7 +56,7 @@ def test_nodes_that_join_one_by_one_are_waited_for(peers, found, monkeypatch):
     there = map(range, [0, 0, 3, 4, 4, 5])
     grid = types.SimpleNamespace(get_node_ids=lambda: next(there))
     gossip, start = Gossip("random-regular", peers=peers, degree=2), [np.zeros(1)]
-    with _compat.server_identity():
+    with _compat.as_server_task():
         sent = gossip.configure_train(1, ArrayRecord(start), ConfigRecord(), grid)
     assert len(sent) == found
 
@@ -80,6 +80,6 @@ def test_flowers_own_engine_gives_the_numbers_found_by_hand(monkeypatch):
     gossip, server = Gossip("path"), ServerApp()
     server.main()(lambda grid, _: gossip.start(grid, ArrayRecord([np.zeros(1)]), 2))
     one = {"client_resources": {"num_cpus": 1, "num_gpus": 0}}
-    with ray_session(1), _compat.server_identity():
+    with ray_session(1), _compat.as_server_task():
         run_simulation(server, client(), 4, backend_config=one)
     assert gossip.rows[:, 0] == pytest.approx(PATH_OF_FOUR[1], rel=1e-12)

@@ -14,7 +14,7 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedProx
 
 from dfl_unlearn import PeerData, errors, load_topology
-from dfl_unlearn.flower import grid, kept, peers, run_app
+from dfl_unlearn.flower import grid, kept, peer_clients, run_app
 from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.topology.schedules import OnePeerExponential, schedules
 from tests.flower_apps import (
@@ -116,7 +116,7 @@ def test_every_call_has_its_own_draws_and_the_users_generators_stay():
 @both_styles
 @pytest.mark.parametrize(("keep", "memory"), [(False, 0), (True, 10**6), (True, 300)])
 def test_influence_moves_one_hop_a_round(app, keep, memory, monkeypatch):
-    monkeypatch.setattr(peers, "available_memory", lambda: memory)
+    monkeypatch.setattr(peer_clients, "available_memory", lambda: memory)
     network = run_app(app(draws, 3), peers=6, keep_rounds=keep)
     moved = network.leave_out(2)
     assert ((moved > 0) == (network.topology.hops(2) <= np.c_[1:4])).all()

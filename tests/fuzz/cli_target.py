@@ -21,7 +21,7 @@ from dfl_unlearn import cli, experiment
 from dfl_unlearn.cli.output import common
 from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.evaluation.audits import run_folder_audit
-from dfl_unlearn.experiment import trials
+from dfl_unlearn.experiment import run_unlearning
 
 _ODD = (
     *(text for text in LETTERS if "\x00" not in text),
@@ -166,7 +166,7 @@ def _stopped(*given: object, **named: object) -> None:
 
 
 def _built(found: experiment.Experiment, *rest: object, **named: object) -> None:
-    experiment.build_parts(found)
+    experiment.build_topology_data_model(found)
     _stopped()
 
 
@@ -236,7 +236,7 @@ def _typed(words: list[str], base: Path, runs: Path) -> int:
     try:
         with (
             mock.patch.object(experiment, "run_experiment", _built),
-            mock.patch.object(trials, "write_results", _stopped),
+            mock.patch.object(run_unlearning, "write_results", _stopped),
             mock.patch.object(run_folder_audit, "audit_outcome", _stopped),
             mock.patch.dict(os.environ, {"DFL_UNLEARN_RUNS": str(runs)}),
             contextlib.redirect_stdout(out),

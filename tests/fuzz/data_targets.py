@@ -13,8 +13,8 @@ from fuzz.mutate import LETTERS, damaged, mutated
 
 from dfl_unlearn._core.files.array_file import read_arrays
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.data.formats.parquet import read_images
-from dfl_unlearn.data.formats.vision import _BATCHES, _CIFAR_MD5
+from dfl_unlearn.data.formats.mnist_cifar import _BATCHES, _CIFAR_MD5
+from dfl_unlearn.data.formats.parquet_images import read_images
 
 _WORDS = [
     t.encode() for t in (*LETTERS, "PAR1", "IHDR", "IDAT", "\x00\x00\x00\x01", "IEND")

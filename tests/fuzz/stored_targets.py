@@ -20,14 +20,14 @@ from dfl_unlearn.accounting.ledger.entries import START
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
-from dfl_unlearn.evaluation.audits.storage import save_audit
-from dfl_unlearn.experiment import read_experiment, run_experiment
-from dfl_unlearn.experiment.trials import _stored_rows
+from dfl_unlearn.evaluation.audits.save_results import save_audit
+from dfl_unlearn.experiment import experiment_from_dict, run_experiment
+from dfl_unlearn.experiment.run_unlearning import _row_counts_and_rejections
 from dfl_unlearn.reporting.results.view import ResultsView
-from dfl_unlearn.simulation.folder.record_files import read_history
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.topology_and_history import read_history
 from dfl_unlearn.simulation.simulator import load_run
-from dfl_unlearn.tracing.storage import save_influence
+from dfl_unlearn.tracing.save_traces import save_influence
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 WORDS = [
@@ -51,7 +51,7 @@ TINY = {
 
 def tiny_run(root: Path) -> Path:
     """Make a run folder with everything that one can hold, and return it."""
-    run, outcomes, _ = run_experiment(read_experiment(TINY), root)
+    run, outcomes, _ = run_experiment(experiment_from_dict(TINY), root)
     assert run.folder is not None
     save_influence(run, ResultsView.of(outcomes).influence())
     for outcome, audit in zip(
@@ -63,7 +63,7 @@ def tiny_run(root: Path) -> Path:
 
 def committed_run(root: Path) -> Path:
     """Make a run folder in which a request was committed and another one tried."""
-    run, outcomes, _ = run_experiment(read_experiment(TINY), root)
+    run, outcomes, _ = run_experiment(experiment_from_dict(TINY), root)
     first = next(o for o in outcomes if o.protocol_name == "newton-fisher")
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.unlearning.apply import unlearn
@@ -256,7 +256,7 @@ def _results(scratch: Path) -> Bench:
         path.write_bytes(data)
         fresh = RunFolder(folder.root)
         read_history(fresh, SimulationConfig(rounds=3))
-        _stored_rows(fresh)
+        _row_counts_and_rejections(fresh)
         return fresh
 
     return Bench(seeds, draw, tried)

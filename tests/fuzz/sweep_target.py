@@ -6,7 +6,7 @@ from fuzz.harness import Bench, Target
 from fuzz.mutate import LETTERS, VALUES, damaged
 
 from dfl_unlearn.experiment.sweeps import load_sweep
-from dfl_unlearn.experiment.sweeps.plan_file import stored_plan
+from dfl_unlearn.experiment.sweeps.plan_file import serialize_plan
 
 _MOST = 40
 _BETWEEN = b"\n---\n"
@@ -78,7 +78,7 @@ def _sweep(scratch: Path) -> Bench:
             return sweep
         if len(sweep.points()) * len(sweep.seeds) > _MOST:
             return sweep
-        return stored_plan(sweep, sweep.cases())
+        return serialize_plan(sweep, sweep.cases())
 
     return Bench(seeds, damaged(seeds, words), tried)
 

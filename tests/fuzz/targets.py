@@ -3,7 +3,7 @@
 - ``_core.files.config_file.read_config_file``: config-toml, config-json, preset,
   request
 - ``_core.files.config_file.parse_override``: overrides
-- ``_core.dataclass_parsing.read_strict``: all of these
+- ``_core.dataclass_parsing.parse_dataclass_strict``: all of these
 - ``_core.files.text_file.read_utf8``: all of these and the graphs
 - ``topology.readers.graph_file.read_graph``: graphml, gml, edges
 - ``_core.files.safetensors_io.from_safetensors``: safetensors, run
@@ -13,13 +13,13 @@
 - ``evaluation.audits.result.from_json``: audit, run
 - ``simulation.folder.run_io.read_run``, ``read_state``: run
 - ``simulation.folder.run_io.read_personal``: run
-- ``tracing.storage``: run
+- ``tracing.save_traces``: run
 - ``simulation.folder.checkpoint``, ``simulation.resuming``: resume
 - ``unlearning.storage.outcomes.load_outcomes``: run
 - ``reporting.results.ledgers.RunLedgers``: run, cli
 - ``_core.files.array_file.read_arrays``, ``arrays``: npz, npy, tensors
-- ``data.formats.parquet.read_images``: parquet
-- ``data.formats.vision`` (MNIST, CIFAR-10): mnist, cifar
+- ``data.formats.parquet_images.read_images``: parquet
+- ``data.formats.mnist_cifar`` (MNIST, CIFAR-10): mnist, cifar
 - ``cli`` (arguments): cli
 - ``sweeps.load_sweep``, ``Sweep.cases``: sweep
 """

@@ -11,8 +11,8 @@ from dfl_unlearn.cli.commands.unlearn import parse_requests
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.experiment import (
     DEMO,
+    experiment_from_dict,
     load_experiment,
-    read_experiment,
     to_config,
 )
 from dfl_unlearn.topology.files import load_topology, save_graph
@@ -60,7 +60,7 @@ def _experiments() -> list[dict]:
     resolved = []
     for table in (DEMO, _FULL):
         try:
-            resolved.append(to_config(read_experiment(table)))
+            resolved.append(to_config(experiment_from_dict(table)))
         except DflUnlearnError:
             resolved.append(dict(table))
     return [*resolved, dict(DEMO), _FULL, _GRAPH, {}]

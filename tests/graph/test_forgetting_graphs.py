@@ -22,7 +22,7 @@ from dfl_unlearn.graph.methods.cgu import Cgu
 from dfl_unlearn.graph.methods.gif import Gif
 from dfl_unlearn.graph.methods.gnn_delete import GnnDelete
 from dfl_unlearn.graph.methods.graph_eraser import GraphEraser, ShardEnsemble
-from dfl_unlearn.graph.methods.idea import Idea, paper_bound
+from dfl_unlearn.graph.methods.idea import Idea, paper_distance_bound
 from dfl_unlearn.graph.networks.logistic import (
     Logistic,
     OneVsRestObjective,
@@ -85,11 +85,11 @@ def test_a_kept_inverse_gives_what_a_new_solution_gives(ridge):
     rng = np.random.default_rng(0)
     into = rng.normal(size=(3, 35)), rng.normal(size=(3, 2))
     none = np.empty((0, 35)), np.empty((0, 2))
-    slow = state.changed(none, into)
-    fast = state.with_inverse().changed(none, into)
+    slow = state.with_rows_replaced(none, into)
+    fast = state.with_inverse().with_rows_replaced(none, into)
     assert fast.inverse is not None
     np.testing.assert_allclose(fast.solution(), slow.solution(), atol=1e-9)
-    back = fast.changed(into, none)
+    back = fast.with_rows_replaced(into, none)
     np.testing.assert_allclose(back.solution(), state.solution(), atol=1e-9)
 
 
@@ -177,9 +177,11 @@ def test_ideas_own_bound_grows_with_the_step():
         "forgotten": 1,
         "touched": 18,
     }
-    alone = paper_bound(**constants)
+    alone = paper_distance_bound(**constants)
     assert alone == pytest.approx((0.5 + (4 * 0.34 * 0.9 * 18 + 0.25) ** 0.5) / 0.34)
-    assert paper_bound(**constants, step_norm=0.67) == pytest.approx(alone + 0.67)
+    assert paper_distance_bound(**constants, step_norm=0.67) == pytest.approx(
+        alone + 0.67
+    )
 
 
 @pytest.mark.parametrize("backbone", ["gcn", "gat"])
@@ -321,7 +323,7 @@ def test_one_step_of_cgu_leaves_the_gradient_computed_elsewhere(nodes, left, bou
     assert float(new.gradient(weights + moved)[:, 0].norm()) == pytest.approx(
         left, rel=1e-3
     )
-    assert new.error_bound(one) == pytest.approx(bound, rel=1e-3)
+    assert new.gradient_residual_bound(one) == pytest.approx(bound, rel=1e-3)
     assert done.outcome.certificate is None
 
 

@@ -12,13 +12,13 @@ from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.graph.data import Surroundings
 from dfl_unlearn.graph.evidence.decision_rules import (
     fit_surrogate_tree,
-    rule_shift,
+    nodes_for_tree_fit,
+    rule_jaccard_distance,
     tree_inputs,
-    tree_nodes,
 )
 from dfl_unlearn.graph.evidence.edit_distance import (
-    anchored_distance,
-    normalized_anchored_distance,
+    node_aligned_edit_distance,
+    normalized_aligned_distance,
     structural_distance,
 )
 from dfl_unlearn.graph.evidence.explain import Explanation, explain, heat_of
@@ -137,10 +137,10 @@ def of(*edges, anchor=0):
 
 def test_the_anchored_distance_counts_what_is_not_shared():
     one = of((0, 1), (1, 2), (2, 3))
-    assert anchored_distance(one, one) == 0
-    assert anchored_distance(one, of((0, 1), (1, 2), (1, 3))) == 2
-    assert anchored_distance(one, of((0, 1), (1, 2), (2, 3), (3, 4))) == 2
-    assert normalized_anchored_distance(one, of(anchor=9)) == 1
+    assert node_aligned_edit_distance(one, one) == 0
+    assert node_aligned_edit_distance(one, of((0, 1), (1, 2), (1, 3))) == 2
+    assert node_aligned_edit_distance(one, of((0, 1), (1, 2), (2, 3), (3, 4))) == 2
+    assert normalized_aligned_distance(one, of(anchor=9)) == 1
 
 
 SMALL = {
@@ -193,11 +193,13 @@ def test_larger_graphs_get_an_interval():
 
 def test_equal_predictions_give_equal_rules():
     before = trained("gcn")
-    inputs = tree_inputs(before.graph, tree_nodes(before.graph))
+    inputs = tree_inputs(before.graph, nodes_for_tree_fit(before.graph))
     one = fit_surrogate_tree(inputs, before.graph.y)
-    assert rule_shift(one, fit_surrogate_tree(inputs, before.graph.y)) == 0
+    assert rule_jaccard_distance(one, fit_surrogate_tree(inputs, before.graph.y)) == 0
     assert sum(one.rules.values()) == pytest.approx(1)
-    assert rule_shift(one, fit_surrogate_tree(inputs, 1 - before.graph.y)) == 1
+    assert (
+        rule_jaccard_distance(one, fit_surrogate_tree(inputs, 1 - before.graph.y)) == 1
+    )
 
 
 def test_a_second_opinion_finds_edges_near_the_node():

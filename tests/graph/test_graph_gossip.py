@@ -13,7 +13,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.gossip import forget_at_peer
+from dfl_unlearn.graph.network_verification import forget_at_peer
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import partition_graph, peers_of
 from dfl_unlearn.graph.verify import Verifier

@@ -14,7 +14,7 @@ from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
 from dfl_unlearn.graph.partition import partition_graph, peers_of
 from dfl_unlearn.graph.training import default_recipe, train
-from dfl_unlearn.models.curvature.operators import PerSampleGradients
+from dfl_unlearn.models.curvature.objective_and_operators import PerSampleGradients
 from dfl_unlearn.rng import RngTree
 
 KINDS = [Sgc(), Gcn(hidden=4, dropout=0.0), Gat(heads=2, hidden=2, dropout=0.0)]

@@ -13,9 +13,9 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import InvalidArgumentError, MissingDataError
 from dfl_unlearn.graph import verify
 from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.evidence.attacks import MembershipAttackResult
 from dfl_unlearn.graph.evidence.explain import Explanation, explain
-from dfl_unlearn.graph.evidence.predictions import ModelEvidence
+from dfl_unlearn.graph.evidence.membership_attacks import MembershipAttackResult
+from dfl_unlearn.graph.evidence.outputs_and_explanations import ModelEvidence
 from dfl_unlearn.graph.evidence.retraining_distance import (
     Measured,
     memory_of,
@@ -184,7 +184,7 @@ def measured(z_before, z_after, progress=None, informative=False):
 )
 def test_labels_follow_from_distance_and_progress(verifier, measures, label):
     named = {str(k): each for k, each in enumerate(measures)}
-    assert verifier._decide_label(named)[0] == label
+    assert verifier._decide_verdict(named)[0] == label
 
 
 def test_a_number_is_held_against_the_references_own_numbers():

@@ -21,7 +21,7 @@ from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, ResultsTable
 from dfl_unlearn.reporting.plots import draw
 from dfl_unlearn.reporting.plots._style import STYLE, escape_label
 from dfl_unlearn.reporting.plots.paper.figure import render
-from dfl_unlearn.reporting.plots.paper.text import wrap_to_width
+from dfl_unlearn.reporting.plots.paper.text_wrapping import wrap_to_width
 from dfl_unlearn.reporting.results.view import ResultsView
 from dfl_unlearn.topology.files import save_graph
 
@@ -44,7 +44,7 @@ TEXTS = st.text(st.characters(codec="utf-8"), max_size=60)
 
 def hidden(text):
     """Characters that a terminal obeys instead of showing them."""
-    return {c for c in text if c != "\n" and validate.clean(c) == ""}
+    return {c for c in text if c != "\n" and validate.strip_control_chars(c) == ""}
 
 
 def escape(text):
@@ -82,7 +82,7 @@ def test_peers_keep_their_names_through_files(tmp_path):
 @given(
     names=st.lists(
         st.text(st.characters(codec="utf-8"), max_size=30).filter(
-            lambda name: validate.clean(name) == name
+            lambda name: validate.strip_control_chars(name) == name
         ),
         min_size=3,
         max_size=8,
@@ -105,8 +105,8 @@ def test_any_names_come_back_from_a_file(tmp_path_factory, names):
 
 @given(TEXTS)
 def test_cleaned_text_can_be_printed_and_is_cleaned_once(text):
-    cleaned = validate.clean(text)
-    assert validate.clean(cleaned) == cleaned
+    cleaned = validate.strip_control_chars(text)
+    assert validate.strip_control_chars(cleaned) == cleaned
     assert not {c for c in cleaned if ord(c) < 32 or 127 <= ord(c) < 160}
     cleaned.encode()
 
@@ -169,7 +169,9 @@ def test_no_cell_of_a_csv_is_a_formula(tmp_path, name):
     found = dict(zip(head, cells, strict=True))
     for column in ("case", "metric"):
         assert not found[column].startswith(("=", "+", "-", "@", "\t", "\r"))
-        assert found[column].removeprefix("'") == validate.clean(name).removeprefix("'")
+        assert found[column].removeprefix("'") == validate.strip_control_chars(
+            name
+        ).removeprefix("'")
     assert (found["value"], found["peer"]) == ("-0.5", "-1")  # numbers stay numbers
     assert not hidden(text)
 

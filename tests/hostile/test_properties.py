@@ -15,9 +15,9 @@ from dfl_unlearn._core.files.config_file import (
 )
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import (
-    build_parts,
+    build_topology_data_model,
+    experiment_from_dict,
     load_experiment,
-    read_experiment,
     to_config,
 )
 from dfl_unlearn.simulation.simulator import simulate
@@ -193,7 +193,7 @@ def small(experiment):
 def check(tables, folder):
     """Carry out what can be carried out; return what became of it."""
     try:
-        experiment = read_experiment(tables)
+        experiment = experiment_from_dict(tables)
     except ConfigError:
         return "refused while reading"
     # A second reading of what was understood gives the same experiment.
@@ -205,7 +205,7 @@ def check(tables, folder):
     if not small(experiment):
         return "too large for this test"
     try:
-        topology, data, model = build_parts(experiment)
+        topology, data, model = build_topology_data_model(experiment)
         run = simulate(topology, data, model, experiment.training)
     except DflUnlearnError as error:
         return f"refused while building or training with code {error.exit_code}"

@@ -14,7 +14,10 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn._core.dataclass_parsing import declared_settings, read_strict
+from dfl_unlearn._core.dataclass_parsing import (
+    declared_settings,
+    parse_dataclass_strict,
+)
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.unlearning.contracts import unlearners
@@ -79,7 +82,7 @@ def check(run, attempt):
     name, fields, request = attempt
     try:
         entry = unlearners.get(name)
-        protocol = read_strict(entry, fields, name, registries=REGISTRIES)
+        protocol = parse_dataclass_strict(entry, fields, name, registries=REGISTRIES)
         outcome = unlearn(run, request, protocol, reference=False)
     except DflUnlearnError as error:
         return error.exit_code

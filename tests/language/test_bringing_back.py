@@ -15,8 +15,8 @@ from dfl_unlearn.language.metrics import mean_losses
 from dfl_unlearn.language.models import ModelSpec, load_network
 from dfl_unlearn.language.text_files import read_texts
 from dfl_unlearn.language.texts import Document, Encoder, QAPair
-from dfl_unlearn.language.threats.attacks import relearned, still_told
-from dfl_unlearn.language.threats.screening import suspicious_words
+from dfl_unlearn.language.threats.relearning_attacks import relearned, still_told
+from dfl_unlearn.language.threats.request_screening import suspicious_words
 from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack
 from dfl_unlearn.language.tiny import authors, tokenizer
 from dfl_unlearn.language.training.steps import TextSteps

@@ -14,7 +14,7 @@ from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import Document, Encoder
 from dfl_unlearn.language.tiny import stepped
 from dfl_unlearn.language.training.losses import answer_kl_divergence, cross_entropy
-from dfl_unlearn.models.modules.initialization import as_global_generator
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
 END = "<|endoftext|>"
 ASKED = TEXTS[:3]  # answers of 8, 6 and 12 tokens
@@ -56,7 +56,7 @@ def small_gpt2():
         bos_token_id=end,
         eos_token_id=end,
     )
-    with as_global_generator(torch.Generator().manual_seed(0)):
+    with use_as_global_rng(torch.Generator().manual_seed(0)):
         network = GPT2LMHeadModel(config)
     model = LanguageModel(network, Encoder(tokenizer()), ASKED)
     params = stepped(model, lambda: list(ASKED), steps=80, learning_rate=1e-2)

@@ -12,8 +12,8 @@ from torch.nn import functional as F
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.models.modules.initialization import reset_parameters
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate

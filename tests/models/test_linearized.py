@@ -8,7 +8,7 @@ from torch.autograd.functional import hessian, jacobian
 
 from dfl_unlearn.errors import DflUnlearnError, UnsupportedModelError
 from dfl_unlearn.models import linearized
-from dfl_unlearn.models.curvature.operators import PerSampleGradients
+from dfl_unlearn.models.curvature.objective_and_operators import PerSampleGradients
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.dropout import Dropout, dropout_enabled
 from dfl_unlearn.models.zoo import logistic, mlp, small_cnn

@@ -8,8 +8,8 @@ from torch import nn
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.models.multi_input import SeveralInputs, joined
 from dfl_unlearn.simulation.simulator import simulate
 

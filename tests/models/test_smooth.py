@@ -9,7 +9,7 @@ from torch import nn
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.sequential.smooth_relu import SmeLU
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree

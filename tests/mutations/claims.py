@@ -64,7 +64,7 @@ def subtracted_rows():
         leave, classes = task.delta.trained, one_hot(old)
         moved = task.affected
         rows = sorted({*leave.tolist(), *moved.tolist()})
-        state = RidgeState.of(task.companions, task.recipe.penalty).changed(
+        state = RidgeState.of(task.companions, task.recipe.penalty).with_rows_replaced(
             (last_layer_inputs(old)[rows], classes[rows]),
             (last_layer_inputs(new)[moved], classes[moved]),
         )

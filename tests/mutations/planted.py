@@ -20,7 +20,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.kernels.batch_sampling import BatchPlan
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
@@ -149,25 +149,25 @@ def always_part():
 
 def full_batches():
     """Every row joins every batch of private training."""
-    poisson = BatchPlan.poisson
+    poisson = BatchPlan.poisson_batches
 
     def broken(self, peers, t, rate):
         batch = poisson(self, peers, t, 1.0)
         return replace(batch, weights=batch.weights / rate)
 
-    return mock.patch.object(BatchPlan, "poisson", broken)
+    return mock.patch.object(BatchPlan, "poisson_batches", broken)
 
 
 def realized_size():
     """Private training divides by the rows that were taken instead of the expected."""
-    poisson = BatchPlan.poisson
+    poisson = BatchPlan.poisson_batches
 
     def broken(self, peers, t, rate):
         batch = poisson(self, peers, t, rate)
         taken = np.maximum((batch.weights > 0).sum(axis=1, keepdims=True), 1)
         return replace(batch, weights=(batch.weights > 0) / taken)
 
-    return mock.patch.object(BatchPlan, "poisson", broken)
+    return mock.patch.object(BatchPlan, "poisson_batches", broken)
 
 
 def momentum_kept():

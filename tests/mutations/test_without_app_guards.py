@@ -8,7 +8,7 @@ from contracts import test_foreign_training as contract
 from flower import test_app_guards as guards
 
 from dfl_unlearn import LocalSteps
-from dfl_unlearn.engine.rounds import recorder
+from dfl_unlearn.engine.rounds import round_recorder
 from dfl_unlearn.engine.rounds.local_training import LocalWork
 from dfl_unlearn.flower import client_steps, server_strategies
 from dfl_unlearn.simulation.folder import serialization
@@ -39,7 +39,7 @@ REMOVED = {
         retraining_in_the_contract,
     ),
     "rewinding does not ask": (
-        (network_rewind, "theory_gaps", giving({})),
+        (network_rewind, "deviations_from_dsgd", giving({})),
         guards.test_the_network_is_not_rewound,
     ),
     "the derivative does not ask": (
@@ -51,11 +51,11 @@ REMOVED = {
         guards.test_influence_has_no_bound,
     ),
     "the record passes for D-SGD's": (
-        (recorder, "theory_violation", giving("")),
+        (round_recorder, "theory_violation", giving("")),
         guards.test_influence_has_no_bound,
     ),
     "the record takes the model's constants": (
-        (recorder, "theory_gaps", giving({})),
+        (round_recorder, "deviations_from_dsgd", giving({})),
         guards.test_the_record_has_no_constants_of_the_loss,
     ),
     "a worker numbers peers within its part": (

@@ -38,7 +38,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.influence_weights import (
+from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
 )
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval

@@ -10,7 +10,7 @@ from networks import blobs
 
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.accounting.noise.release import clip_rows
-from dfl_unlearn.accounting.rdp import curve_of
+from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels.batch_sampling import BatchPlan
@@ -54,7 +54,7 @@ def odd_training_noise(seed):
 
 def batch_is_too_full(seed):
     """Rows join batches as often as the ledger's rate says."""
-    taken, poisson = [], BatchPlan.poisson
+    taken, poisson = [], BatchPlan.poisson_batches
 
     def counted(self, peers, t, rate):
         batch = poisson(self, peers, t, rate)
@@ -62,7 +62,7 @@ def batch_is_too_full(seed):
         return batch
 
     data = blobs([7, 9, 12], features=3, dtype=np.float64)
-    with mock.patch.object(BatchPlan, "poisson", counted):
+    with mock.patch.object(BatchPlan, "poisson_batches", counted):
         run = one_round(seed, data, rounds=4)
     (entry,) = run.ledger.entries
     return detectors.participation_check(
@@ -97,7 +97,7 @@ def exchange_costs_more(seed):
     """Sums of clipped rows with one row exchanged, against the converted curve."""
     rng = np.random.default_rng(seed)
     rows, size = int(rng.integers(1, 6)), int(rng.integers(1, 6))
-    removed = curve_of(
+    removed = rdp_curve_of(
         GaussianMechanism(noise_std=NOISE, sensitivity=CLIP, adjacency="add_remove")
     )
     exchanged = removed.to_adjacency("replace_one")

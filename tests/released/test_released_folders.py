@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 from dfl_unlearn import SweepView, load_run, resume
 from dfl_unlearn.cli import app
 from dfl_unlearn.unlearning.storage import replay
-from dfl_unlearn.unlearning.storage.outbox import FolderOutbox
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
 
 HERE = Path(__file__).parent

@@ -13,7 +13,7 @@ from networks import blobs
 
 from dfl_unlearn import resume
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.training.progress import TrainingSnapshot
+from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DataMismatchError,

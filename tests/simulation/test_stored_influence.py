@@ -12,7 +12,7 @@ from dfl_unlearn.reporting.results.view import ResultsView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
-from dfl_unlearn.tracing.storage import load_influence, save_influence
+from dfl_unlearn.tracing.save_traces import load_influence, save_influence
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 

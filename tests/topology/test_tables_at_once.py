@@ -16,7 +16,7 @@ from dfl_unlearn.topology.readers import text_table
 )
 def test_both_ways_give_one_table(text):
     fast, slow = (
-        text_table._parse_nearly_regular(text),
+        text_table._parse_nearly_uniform_rows(text),
         text_table._parse_general(text, "file"),
     )
     assert (fast.columns, fast.extras) == (slow.columns, slow.extras)
@@ -28,4 +28,4 @@ def test_both_ways_give_one_table(text):
     ["0;1;1,5\n", "0;1\n1, 2\n", "0 1\n1 2 {}\n", "0;;1\n", "a b, c\n", "0;1;#NV\n"],
 )
 def test_anything_else_is_read_line_by_line(text):
-    assert text_table._parse_nearly_regular(text) is None
+    assert text_table._parse_nearly_uniform_rows(text) is None

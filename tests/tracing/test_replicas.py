@@ -25,7 +25,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain, simulate
 from dfl_unlearn.topology.files import load_topology
-from dfl_unlearn.tracing.replicas import continue_replicas, train_replicas
+from dfl_unlearn.tracing.independent_trainings import continue_replicas, train_replicas
 
 SIZES = [5, 9, 17, 3, 8, 30, 12, 7]
 

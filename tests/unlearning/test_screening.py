@@ -23,7 +23,7 @@ from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.screening import Screening
+from dfl_unlearn.unlearning.request_limits import Screening
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 DATA = blobs([12, 20, 9, 10])

@@ -87,7 +87,7 @@ def read_arrays(
             other names.
     """
     path = Path(path)
-    where = validate.clean(str(path))
+    where = validate.strip_control_chars(str(path))
     validate.integer(max_load_bytes=max_load_bytes, at_least=1)
     kind = path.suffix.lower()
     if kind in _CODE:
@@ -100,8 +100,8 @@ def read_arrays(
         )
     if kind not in _READERS:
         raise UnsupportedFormatError(
-            f"{where}: must end in {', '.join(_READERS)}, got {validate.show(kind)}; "
-            "save the arrays with numpy.savez"
+            f"{where}: must end in {', '.join(_READERS)}, got "
+            f"{validate.safe_repr(kind)}; save the arrays with numpy.savez"
         )
     with _open_regular_file(path, where) as file:
         reader = _ArrayFileReader(
@@ -112,14 +112,16 @@ def read_arrays(
         except (InputFileError, UnsafeFormatError):
             raise
         except _DAMAGED as error:
-            reason = validate.clean(str(error) or type(error).__name__)[:200]
+            reason = validate.strip_control_chars(str(error) or type(error).__name__)[
+                :200
+            ]
             raise InputFileError(
                 f"{where}: cannot be read as {kind} ({reason}); the file is damaged, "
                 "save it again"
             ) from error
     if kind == ".npy":
         found = {(names or ("array",))[0]: found["array"]}
-    _check_names(where, found, names)
+    _check_array_names(where, found, names)
     return found
 
 
@@ -141,7 +143,7 @@ def _open_regular_file(path: Path, where: str) -> IO[bytes]:
     return os.fdopen(handle, "rb")
 
 
-def _check_names(where: str, found: Arrays, names: Sequence[str] | None) -> None:
+def _check_array_names(where: str, found: Arrays, names: Sequence[str] | None) -> None:
     if names is None or set(names) == set(found):
         return
     wanted, got = (
@@ -154,7 +156,7 @@ def _check_names(where: str, found: Arrays, names: Sequence[str] | None) -> None
 
 
 def _format_name(name: str) -> str:
-    return validate.clean(name)[:80]
+    return validate.strip_control_chars(name)[:80]
 
 
 class _ArrayFileReader:
@@ -169,11 +171,11 @@ class _ArrayFileReader:
         return {"array": self._read_npy_array(file, self.size, "array")}
 
     def read_npz(self, file: IO[bytes]) -> Arrays:
-        self._check_directory(file)
+        self._check_zip_directory_size(file)
         found: Arrays = {}
         with zipfile.ZipFile(file) as archive:
             members = archive.infolist()
-            self._check_members(members)
+            self._check_zip_members(members)
             for member in members:
                 name = member.filename.removesuffix(".npy")
                 with archive.open(member) as content:
@@ -194,8 +196,10 @@ class _ArrayFileReader:
             if set(entry) != {"dtype", "shape", "data_offsets"}:
                 raise ValueError(f"{_format_name(name)}: an entry with unexpected keys")
             dtype = np.dtype(self._check_dtype(KINDS.get(entry["dtype"]), name, entry))
-            begin, end = (_check_size(offset) for offset in entry["data_offsets"])
-            shape = tuple(_check_size(side) for side in entry["shape"])
+            begin, end = (
+                _check_nonnegative_int(offset) for offset in entry["data_offsets"]
+            )
+            shape = tuple(_check_nonnegative_int(side) for side in entry["shape"])
             if math.prod(shape) * dtype.itemsize != end - begin:
                 raise ValueError(
                     f"{_format_name(name)}: a shape that does not match its offsets"
@@ -223,7 +227,7 @@ class _ArrayFileReader:
                 f"{self.limit / 2**20:.4g} MB (raise it with max_load_bytes)"
             )
 
-    def _check_directory(self, file: IO[bytes]) -> None:
+    def _check_zip_directory_size(self, file: IO[bytes]) -> None:
         """Reject a zip directory that would itself use too much memory."""
         file.seek(max(0, self.size - 2**16 - 22))
         tail = file.read()
@@ -244,7 +248,7 @@ class _ArrayFileReader:
             )
         file.seek(0)
 
-    def _check_members(self, members: list[zipfile.ZipInfo]) -> None:
+    def _check_zip_members(self, members: list[zipfile.ZipInfo]) -> None:
         names = [member.filename for member in members]
         if len(members) > MAX_MEMBERS:
             raise InputTooLargeError(
@@ -285,13 +289,13 @@ class _ArrayFileReader:
             )
         kind = dtype.name if dtype.isnative or dtype.itemsize == 1 else None
         self._check_dtype(kind if kind in DTYPES else None, name, {"dtype": str(dtype)})
-        sides = tuple(_check_size(side) for side in shape)
+        sides = tuple(_check_nonnegative_int(side) for side in shape)
         nbytes = math.prod(sides) * dtype.itemsize
         header = file.tell()
         if nbytes != size - header:
             raise ValueError(
-                f"{_format_name(name)}: shape {validate.show(shape)} of {dtype} needs "
-                f"{nbytes} bytes, there are {size - header}"
+                f"{_format_name(name)}: shape {validate.safe_repr(shape)} of {dtype} "
+                f"needs {nbytes} bytes, there are {size - header}"
             )
         self._check_total_bytes(nbytes)
         order = sides[::-1] if column_order else sides
@@ -305,7 +309,7 @@ class _ArrayFileReader:
             raise UnsupportedFormatError(
                 f"{self.where}: {_format_name(name)} must be one of "
                 f"{', '.join(DTYPES)} in little-endian order, got "
-                f"{validate.show(entry['dtype'])}; convert it"
+                f"{validate.safe_repr(entry['dtype'])}; convert it"
             )
         return dtype
 
@@ -336,7 +340,7 @@ def _read_array_data(
     return array
 
 
-def _check_size(value: object) -> int:
+def _check_nonnegative_int(value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 2**63:
-        raise ValueError(f"a size of {validate.show(value)}")
+        raise ValueError(f"a size of {validate.safe_repr(value)}")
     return value

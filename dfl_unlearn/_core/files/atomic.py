@@ -34,9 +34,9 @@ from dfl_unlearn.errors import InvalidArgumentError, StoreWriteError
 
 __all__ = [
     "TensorForm",
+    "append_to_file",
     "cause",
     "create_file",
-    "extend_file",
     "from_json",
     "from_safetensors",
     "link_file",
@@ -209,7 +209,7 @@ def create_file(
         raise
 
 
-def extend_file(
+def append_to_file(
     handle: int, path: Path, data: bytes | memoryview, *, durable: bool = True
 ) -> None:
     """Append to a file; on failure, truncate it to its previous length."""
@@ -309,7 +309,7 @@ def to_json(where: str, value: object, *, indent: int | None = None) -> str:
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgumentError(
             f"{where}: must hold finite numbers, strings, lists and dictionaries, got "
-            f"{validate.show(value)} ({error}); write null for non-finite values"
+            f"{validate.safe_repr(value)} ({error}); write null for non-finite values"
         ) from error
 
 

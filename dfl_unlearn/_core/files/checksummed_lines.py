@@ -18,7 +18,7 @@ from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic import (
-    extend_file,
+    append_to_file,
     from_json,
     to_json,
     write_file,
@@ -95,7 +95,7 @@ def append_line(
         handle = open_file(place, flags, 0o600 if private else 0o644)
         try:
             new = os.fstat(handle).st_size == 0
-            extend_file(handle, place, line, durable=durable)
+            append_to_file(handle, place, line, durable=durable)
         finally:
             os.close(handle)
         if new and durable:
@@ -154,16 +154,16 @@ class ChecksummedLog:
                     if file.read(1):
                         raise StoreCorruptError(
                             f"{self.place}: line {number} (byte offset {offset}) must "
-                            f"match its checksum, got {validate.show(line[:40])}; the "
-                            "file was changed or damaged; "
-                            f"{self._remedy_for_line(number)}"
+                            f"match its checksum, got {validate.safe_repr(line[:40])}; "
+                            "the file was changed or damaged; "
+                            f"{self._damaged_line_advice(number)}"
                         )
                     self._quarantine_last_line(offset, line)
                     return
                 yield record
                 offset += len(line)
 
-    def _remedy_for_line(self, number: int) -> str:
+    def _damaged_line_advice(self, number: int) -> str:
         """Return the advice to show for a damaged line."""
         return self._remedy or (
             "to continue without that line: dfl-unlearn resume "

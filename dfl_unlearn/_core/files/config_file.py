@@ -60,20 +60,20 @@ _LONG_NUMBER = re.compile(rf"[0-9][0-9_]{{{_INT_DIGITS - 1},}}")
 def read_config_file(path: str | Path) -> dict[str, Any]:
     """Read a ``.toml`` or ``.json`` file of at most 1 MiB of UTF-8 into plain tables.
 
-    Numbers may still be infinite or NaN; ``read_strict`` rejects those with their key
-    path.
+    Numbers may still be infinite or NaN; ``parse_dataclass_strict`` rejects those with
+    their key path.
 
     Raises:
         UnsupportedFormatError: If the file is of another type.
         ConfigError: If the text is not valid, nested deeper than 32 levels, or has a
             duplicate key.
     """
-    where = validate.clean(str(path))
+    where = validate.strip_control_chars(str(path))
     kind = Path(path).suffix.lower()
     if kind not in (".toml", ".json"):
         why = "YAML changes values silently; " if kind in (".yaml", ".yml") else ""
         raise UnsupportedFormatError(
-            f"{where}: must end in .toml or .json, got {validate.show(kind)}; "
+            f"{where}: must end in .toml or .json, got {validate.safe_repr(kind)}; "
             f"{why}use TOML or JSON"
         )
     raw = read_utf8(
@@ -94,15 +94,16 @@ def parse_override(text: str) -> tuple[tuple[str, ...], Any]:
     The value is in TOML syntax; a bare word is a string. Malformed text raises
     ``ConfigError``.
     """
-    _check_surrogates(text, validate.show(text))
+    _check_surrogates(text, validate.safe_repr(text))
     key, equals, value = text.partition("=")
     path = tuple(part.strip() for part in key.split("."))
     if not equals or not all(path):
         raise ConfigError(
-            f"{validate.show(text)}: must look like key=value, e.g. training.rounds=50"
+            f"{validate.safe_repr(text)}: must look like key=value, e.g. "
+            "training.rounds=50"
         )
     if len(path) > MAX_DEPTH:
-        raise ConfigError(_too_deep_message(validate.clean(key)[:200]))
+        raise ConfigError(_too_deep_message(validate.strip_control_chars(key)[:200]))
     value = value.strip()
     try:
         tables = _parse_toml(f"value = {value}", key)
@@ -118,8 +119,8 @@ def parse_override(text: str) -> tuple[tuple[str, ...], Any]:
         elif value[0] in "[{":
             remedy = "put text in brackets into quotes, as in 'key={use=\"ring\"}'"
         raise ConfigError(
-            f"{validate.clean(key)[:200]}: must be a value in TOML syntax, got "
-            f"{validate.show(value)}; {remedy}"
+            f"{validate.strip_control_chars(key)[:200]}: must be a value in TOML "
+            f"syntax, got {validate.safe_repr(value)}; {remedy}"
         ) from None
 
 
@@ -199,7 +200,7 @@ def _parse_json(text: str, where: str) -> dict[str, Any]:
         ) from error
     if not isinstance(tables, dict):
         raise ConfigError(
-            f"{where}: must hold one JSON object, got {validate.show(tables)}"
+            f"{where}: must hold one JSON object, got {validate.safe_repr(tables)}"
         )
     scopes: list[set[str]] = []
     for token in _JSON_TOKEN.finditer(text):
@@ -215,7 +216,7 @@ def _parse_json(text: str, where: str) -> dict[str, Any]:
             if key in scopes[-1]:
                 line = text.count("\n", 0, token.start()) + 1
                 raise ConfigError(
-                    f"{where}: duplicate key {validate.show(key)} (line {line})"
+                    f"{where}: duplicate key {validate.safe_repr(key)} (line {line})"
                 )
             scopes[-1].add(key)
     return tables
@@ -228,7 +229,7 @@ def _check_surrogates(text: str, where: str) -> None:
     except UnicodeEncodeError as error:
         raise ConfigError(
             f"{where}: must be Unicode text, got half of a surrogate pair "
-            f"{validate.show(text[error.start])}; write the character itself"
+            f"{validate.safe_repr(text[error.start])}; write the character itself"
         ) from error
 
 
@@ -273,7 +274,7 @@ def to_toml(tables: Mapping[str, Any]) -> str:
     return "\n".join(lines).strip() + "\n"
 
 
-def toml_value(value: Any) -> str:
+def format_toml_value(value: Any) -> str:
     """Format a value, which may be a table or a list, as one line of TOML."""
     return _format_literal(value)
 

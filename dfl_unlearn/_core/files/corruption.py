@@ -34,6 +34,6 @@ def detect_corruption(where: object) -> Iterator[None]:
         got = "none for" if missing else f"{type(error).__name__}:"
         raise StoreCorruptError(
             f"{where}: must have every value of its format, got {got} "
-            f"{validate.clean(str(error))[:200]}; the file was changed or damaged, "
-            "repeat the run"
+            f"{validate.strip_control_chars(str(error))[:200]}; the file was changed "
+            "or damaged, repeat the run"
         ) from error

@@ -33,7 +33,7 @@ _AT_ONCE = 64  # maximum number of open files
 def defer_flushes(folder: Path) -> Iterator[None]:
     """Defer flushes inside a folder until the block ends, if the folder is new."""
     folder = folder.resolve()
-    if not _write_marker(folder):
+    if not _write_unflushed_marker(folder):
         yield
         return
     token = PUT_OFF.set(_DeferredFlush(folder))
@@ -111,7 +111,7 @@ class _DeferredFlush:
         sync_folder(marker.parent)
 
 
-def _write_marker(folder: Path) -> bool:
+def _write_unflushed_marker(folder: Path) -> bool:
     """Write the marker for a folder that does not exist yet; return whether it did."""
     marker, start = _marker_path(folder), _boot_id()
     if not start or folder.exists() or not folder.parent.is_dir():

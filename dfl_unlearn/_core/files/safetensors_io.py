@@ -100,8 +100,9 @@ def from_safetensors(
         for name in sorted(wanted.keys() | found.keys()):
             if found.get(name) != wanted.get(name):
                 raise ValueError(
-                    f"{_format_spec(found.get(name))} for {validate.show(name)} "
-                    f"instead of {_format_spec(wanted.get(name))}"
+                    f"{_format_dtype_and_shape(found.get(name))} for "
+                    f"{validate.safe_repr(name)} instead of "
+                    f"{_format_dtype_and_shape(wanted.get(name))}"
                 )
     try:
         return dict(safetensors.torch.load_file(path))
@@ -119,21 +120,23 @@ def _parse_header(header: Any, size: int) -> dict[str, tuple[str, tuple[int, ...
             continue
         keys = entry.keys() if isinstance(entry, dict) else None
         if keys != {"dtype", "shape", "data_offsets"}:
-            raise ValueError(f"a damaged entry for {validate.show(name)}")
+            raise ValueError(f"a damaged entry for {validate.safe_repr(name)}")
         dtype, shape, offsets = entry["dtype"], entry["shape"], entry["data_offsets"]
         if not isinstance(dtype, str) or dtype not in DTYPES:
-            raise ValueError(f"the type {validate.show(dtype)}")
+            raise ValueError(f"the type {validate.safe_repr(dtype)}")
         if not _is_size_list(shape) or not _is_size_list(offsets) or len(offsets) != 2:
-            raise ValueError(f"an invalid shape or offset of {validate.show(name)}")
+            raise ValueError(
+                f"an invalid shape or offset of {validate.safe_repr(name)}"
+            )
         kind = np.dtype(DTYPES[dtype])
         # A zero dimension can hide others that are too large for any array.
         if math.prod(length or 1 for length in shape) >= 2**60:
-            raise ValueError(f"the shape {validate.show(tuple(shape))}")
+            raise ValueError(f"the shape {validate.safe_repr(tuple(shape))}")
         begin, end = offsets
         if end - begin != math.prod(shape) * kind.itemsize:
             raise ValueError(
-                f"{end - begin} bytes for {validate.show(name)} of shape "
-                f"{validate.show(tuple(shape))}"
+                f"{end - begin} bytes for {validate.safe_repr(name)} of shape "
+                f"{validate.safe_repr(tuple(shape))}"
             )
         forms[name] = kind.name, tuple(shape)
         parts.append((begin, end))
@@ -155,5 +158,5 @@ def _dtype_name(dtype: object) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-def _format_spec(form: tuple[str, tuple[int, ...]] | None) -> str:
+def _format_dtype_and_shape(form: tuple[str, tuple[int, ...]] | None) -> str:
     return "nothing" if form is None else f"{form[0]} of shape {form[1]}"

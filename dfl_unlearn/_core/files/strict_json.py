@@ -11,7 +11,7 @@ def from_json(text: str) -> Any:
         value = json.loads(
             text,
             object_pairs_hook=_reject_duplicate_keys,
-            parse_constant=_reject_constant,
+            parse_constant=_reject_nan_or_infinity,
             parse_float=_parse_finite_float,
         )
     except RecursionError as error:
@@ -28,7 +28,7 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _reject_constant(name: str) -> None:
+def _reject_nan_or_infinity(name: str) -> None:
     raise ValueError(f"the number {name}")
 
 

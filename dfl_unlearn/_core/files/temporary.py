@@ -26,7 +26,7 @@ def temporary_folders() -> Iterator[Path]:
             yield folder.absolute()
 
 
-def executable_folders() -> Iterator[Path]:
+def folders_for_executables() -> Iterator[Path]:
     """Yield candidate folders for executables.
 
     These are the temporary folders, which may be mounted ``noexec``, then the user's

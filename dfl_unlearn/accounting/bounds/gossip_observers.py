@@ -4,7 +4,7 @@ In ``dp-gossip`` every peer adds noise in every round, so an observer of all mes
 sees all rounds of peer u at their full privacy cost. A single peer v sees only its
 neighbours' messages.
 
-*The number of rounds* (``rounds_seen``) is proven for arbitrary gradients
+*The number of rounds* (``observable_dp_rounds``) is proven for arbitrary gradients
 (``docs/derivations.md`` D20): the view of v depends only on the messages in its past
 light cone. Given the earlier messages in the cone, the models of its peers are known,
 so the rounds of u inside the cone compose as they do for an observer of all messages,
@@ -43,7 +43,7 @@ from dfl_unlearn.errors import (
 _UP = 1 + 1e-9  # over the rounding of a well-conditioned solve
 
 
-def rounds_seen(
+def observable_dp_rounds(
     hops: NDArray[np.int64], rounds: int, form: Literal["atc", "cta"] = "atc"
 ) -> NDArray[np.int64]:
     """Return how many of a peer's DP rounds each other peer can have observed.
@@ -92,7 +92,7 @@ def linear_view_mu(
         source: The peer u whose data are protected.
         rounds: T, at least 0.
         noise_multiplier: Noise over sensitivity of one round, > 0.
-        form: As in ``rounds_seen``.
+        form: As in ``observable_dp_rounds``.
 
     Returns:
         Sensitivity over noise std per observer, shape ``(N,)``; ``gaussian_epsilon``

@@ -5,7 +5,7 @@ import math
 from dfl_unlearn._core import validate
 
 
-def langevin_shift(
+def last_iterate_sensitivity(
     *, contraction: float, push: float, trained: int, further: int
 ) -> float:
     r"""Return the effective one-round sensitivity if only the last model is seen.

@@ -361,7 +361,7 @@ def network_dp_pairwise(
     alpha = np.asarray(orders, dtype=np.float64)
     if alpha.ndim != 1 or not ((alpha >= 1) & np.isfinite(alpha)).all():
         raise InvalidArgumentError(
-            f"orders: must be finite and >= 1, got {validate.show(orders)}"
+            f"orders: must be finite and >= 1, got {validate.safe_repr(orders)}"
         )
     w = csr_array(weights, dtype=np.float64)
     n = w.shape[0]
@@ -412,7 +412,7 @@ def _parse_iteration_arguments(
     if c.ndim != 1 or not ((c >= 0) & np.isfinite(c)).all():
         raise InvalidArgumentError(
             "contractions: must be one finite number >= 0 for each hop, got "
-            f"{validate.show(c.tolist())}"
+            f"{validate.safe_repr(c.tolist())}"
         )
     for k, hop in enumerate(visits):
         named: dict[str, Any] = {f"visits[{k}]": hop}
@@ -420,13 +420,14 @@ def _parse_iteration_arguments(
     hops = np.array(visits, dtype=np.int64)
     if (np.diff(hops) <= 0).any():
         raise InvalidArgumentError(
-            f"visits: must be strictly increasing hops, got {validate.show(visits)}"
+            "visits: must be strictly increasing hops, got "
+            f"{validate.safe_repr(visits)}"
         )
     eta = np.asarray(rates, dtype=np.float64)
     if eta.shape not in {(), hops.shape} or not ((eta > 0) & np.isfinite(eta)).all():
         raise InvalidArgumentError(
             "rates: must be one finite number above 0, or one for each of "
-            f"{hops.size} visits, got {validate.show(rates)}"
+            f"{hops.size} visits, got {validate.safe_repr(rates)}"
         )
     return c, hops, np.broadcast_to(eta, hops.shape)
 

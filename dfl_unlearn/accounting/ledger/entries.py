@@ -26,7 +26,7 @@ from dfl_unlearn.accounting.mechanisms import (
     Mechanism,
     SampledGaussianMechanism,
 )
-from dfl_unlearn.accounting.rdp import DEFAULT_ORDERS, RdpCurve, curve_of
+from dfl_unlearn.accounting.rdp import DEFAULT_ORDERS, RdpCurve, rdp_curve_of
 from dfl_unlearn.errors import (
     AdjacencyMismatchError,
     DflUnlearnError,
@@ -150,7 +150,7 @@ class LedgerEntry:
         if not _matches_pattern(_RELEASE, self.release_id):
             raise InvalidArgumentError(
                 "release_id: must match [A-Za-z0-9][A-Za-z0-9._:/-]{0,199}, "
-                f"got {validate.show(self.release_id)}"
+                f"got {validate.safe_repr(self.release_id)}"
             )
         check_owner(owner=self.owner, noise_owner=self.noise_owner)
         adjacency = self.mechanism.adjacency
@@ -167,7 +167,7 @@ class LedgerEntry:
         if not observers or len(set(observers)) != len(observers):
             raise InvalidArgumentError(
                 "observers: must be at least one, each named once, "
-                f"got {validate.show(observers)}"
+                f"got {validate.safe_repr(observers)}"
             )
         validate.of_type(str, status=self.status, note=self.note)
         for text in self.assumptions:
@@ -175,12 +175,13 @@ class LedgerEntry:
         if not _matches_pattern(_KEY, self.key):
             raise InvalidArgumentError(
                 f"key: must be 24 hexadecimal digits or empty, got "
-                f"{validate.show(self.key)}"
+                f"{validate.safe_repr(self.key)}"
             )
         if (self.about is None) != (self.carried is None) or self.about == ():
             raise InvalidArgumentError(
                 "about: must name a request and come with carried, or both be None, "
-                f"got {validate.show(self.about)} and {validate.show(self.carried)}"
+                f"got {validate.safe_repr(self.about)} and "
+                f"{validate.safe_repr(self.carried)}"
             )
         for name in (*(self.about or ()), *(self.carried or ())):
             validate.identifier(about=name)
@@ -213,22 +214,22 @@ class LedgerEntry:
         """Return whether an observer or colluding set can see this release."""
         audience = observer_peers(observer)
         return (
-            self._public
-            or not self._single.isdisjoint(audience)
-            or any(group <= audience for group in self._groups)
+            self._is_public
+            or not self._individual_observers.isdisjoint(audience)
+            or any(group <= audience for group in self._colluding_groups)
         )
 
     @cached_property
-    def _public(self) -> bool:
+    def _is_public(self) -> bool:
         return "public" in self.observers
 
     @cached_property
-    def _single(self) -> frozenset[int]:
+    def _individual_observers(self) -> frozenset[int]:
         known = [observer_peers(one) for one in self.observers]
         return frozenset().union(*(peers for peers in known if len(peers) == 1))
 
     @cached_property
-    def _groups(self) -> tuple[frozenset[int], ...]:
+    def _colluding_groups(self) -> tuple[frozenset[int], ...]:
         known = [observer_peers(one) for one in self.observers]
         return tuple(peers for peers in known if len(peers) > 1)
 
@@ -245,15 +246,15 @@ def observer_peers(observer: Observer) -> frozenset[int]:
         return frozenset({int(observer[5:])})
     if _matches_pattern(_SET, observer):
         peers = [int(name[5:]) for name in observer[1:-1].split(",")]
-        if observer == colluding(peers):
+        if observer == colluding_observer_id(peers):
             return frozenset(peers)
     raise InvalidArgumentError(
         "observer: must be 'peer:<i>', '{peer:<i>,peer:<j>}' with ascending indices, "
-        f"or 'public', got {validate.show(observer)}"
+        f"or 'public', got {validate.safe_repr(observer)}"
     )
 
 
-def colluding(peers: Iterable[int]) -> Observer:
+def colluding_observer_id(peers: Iterable[int]) -> Observer:
     """Return the observer id of colluding peers (a peer's id if there is one)."""
     names = [f"peer:{peer}" for peer in sorted(set(peers))]
     return names[0] if len(names) == 1 else "{" + ",".join(names) + "}"
@@ -264,7 +265,7 @@ def check_owner(**named: Any) -> None:
     for name, value in named.items():
         if value != EVERYONE and not _matches_pattern(_PEER, value):
             raise InvalidArgumentError(
-                f"{name}: must be 'peer:<i>' or '*', got {validate.show(value)}"
+                f"{name}: must be 'peer:<i>' or '*', got {validate.safe_repr(value)}"
             )
 
 
@@ -338,9 +339,9 @@ def decode_entry(line: bytes, seq: int, prev: str, place: str) -> LedgerEntry:
         if record["seq"] != seq or record["prev"] != prev:
             raise LedgerCorruptError(
                 f"{place}: chain broken (expected seq {seq} and prev "
-                f"{_short_digest(prev)}, found seq {validate.show(record['seq'])} and "
-                f"prev {validate.show(_short_digest(record['prev']))}); lines are "
-                "missing, added or out of order, restore the file from a copy"
+                f"{_short_digest(prev)}, found seq {validate.safe_repr(record['seq'])} "
+                f"and prev {validate.safe_repr(_short_digest(record['prev']))}); lines "
+                "are missing, added or out of order, restore the file from a copy"
             )
         return _read_entry(record, line)
     except LedgerCorruptError:
@@ -348,7 +349,7 @@ def decode_entry(line: bytes, seq: int, prev: str, place: str) -> LedgerEntry:
     except (DflUnlearnError, *SENSELESS) as error:
         raise LedgerFormatError(
             f"{place}: not an entry of format 1 or 2: "
-            f"{validate.clean(str(error))[:200]}"
+            f"{validate.strip_control_chars(str(error))[:200]}"
         ) from error
 
 
@@ -365,12 +366,13 @@ def has_trailing_bytes(tail: bytes) -> bool:
 def _read_entry(record: dict[str, Any], line: bytes) -> LedgerEntry:
     if record["v"] not in (1, 2):
         raise InvalidArgumentError(
-            f"v: must be 1 or 2, got {validate.show(record['v'])}; use a newer version"
+            f"v: must be 1 or 2, got {validate.safe_repr(record['v'])}; use a newer "
+            "version"
         )
     cost, noise = record["curve"], record["noise"]
     mechanism = _read_mechanism(record)
     named = cost["orders"] == "default-1"
-    own = curve_of(mechanism, DEFAULT_ORDERS if named else tuple(cost["orders"]))
+    own = rdp_curve_of(mechanism, DEFAULT_ORDERS if named else tuple(cost["orders"]))
     curve = RdpCurve(
         orders=own.orders,
         values=np.array([_from_hex(text) for text in cost["hex"]]),
@@ -387,7 +389,7 @@ def _read_entry(record: dict[str, Any], line: bytes) -> LedgerEntry:
     if (request, round_) != (record["request"], str(record["round"])):
         raise InvalidArgumentError(
             "noise: stream must name the entry's request and round, got "
-            f"{validate.show(noise['stream'])}"
+            f"{validate.safe_repr(noise['stream'])}"
         )
     entry = LedgerEntry(
         seq=record["seq"],
@@ -464,7 +466,7 @@ def _read_mechanism(record: dict[str, Any]) -> Mechanism:
         )
     raise InvalidArgumentError(
         "mechanism: kind must be one of gaussian, sampled_gaussian, "
-        f"discrete_gaussian, got {validate.show(what['kind'])}"
+        f"discrete_gaussian, got {validate.safe_repr(what['kind'])}"
     )
 
 

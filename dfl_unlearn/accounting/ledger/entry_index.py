@@ -116,7 +116,9 @@ def parse_ledger_lines(lines: Sequence[bytes], name: str) -> EntryIndex:
     return book
 
 
-def check_head(lines: Sequence[bytes], head: tuple[int, str], name: str) -> None:
+def check_chain_contains_head(
+    lines: Sequence[bytes], head: tuple[int, str], name: str
+) -> None:
     """Check that the chain contains a previously recorded head."""
     seq, digest = head
     if (seq, digest) == (-1, START):

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import create_file, extend_file
+from dfl_unlearn._core.files.atomic import append_to_file, create_file
 from dfl_unlearn._core.files.filesystem import open_file, sync_folder
 from dfl_unlearn.errors import (
     InputFileError,
@@ -45,7 +45,7 @@ class Journal:
                 create_file(path, content, private=True)
             except FileExistsError as error:
                 raise InvalidArgumentError(
-                    f"path: must not exist yet, got {validate.show(str(path))}; "
+                    f"path: must not exist yet, got {validate.safe_repr(str(path))}; "
                     "continue it with PrivacyLedger.load, or choose another name"
                 ) from error
             sync_folder(path.parent)
@@ -68,7 +68,7 @@ class Journal:
                 if self._torn:
                     os.ftruncate(handle, self._size)
                     self._torn = 0
-                extend_file(handle, self.path, content)
+                append_to_file(handle, self.path, content)
             finally:
                 os.close(handle)
         self._size += len(content)
@@ -81,7 +81,7 @@ def read_journal(path: Path) -> bytes:
         with os.fdopen(handle, "rb") as file:
             return file.read()
     except OSError as error:
-        shown = validate.show(str(path))
+        shown = validate.safe_repr(str(path))
         if error.errno == errno.ELOOP:
             raise UnsafeFormatError(
                 f"{shown}: must be a file, got a symbolic link; name the file itself"
@@ -99,6 +99,6 @@ def _translate_write_errors(path: Path) -> Iterator[None]:
     except OSError as error:
         raise StoreWriteError(
             f"{path.name}: must be writable, got: {error.strerror} in "
-            f"{validate.show(str(path.parent))}; nothing was released, free disk "
+            f"{validate.safe_repr(str(path.parent))}; nothing was released, free disk "
             "space or fix the permissions and run again"
         ) from error

@@ -31,35 +31,35 @@ from dfl_unlearn.accounting.ledger.entries import (
     Observer,
     Scope,
     check_owner,
-    colluding,
+    colluding_observer_id,
     encode_entry,
     has_trailing_bytes,
     observer_peers,
 )
 from dfl_unlearn.accounting.ledger.entry_index import (
     EntryIndex,
-    check_head,
+    check_chain_contains_head,
     mechanism_mismatch_message,
     parse_ledger_lines,
 )
 from dfl_unlearn.accounting.ledger.journal import Journal, read_journal
-from dfl_unlearn.accounting.ledger.outbox import Outbox
+from dfl_unlearn.accounting.ledger.release_log import Outbox
 from dfl_unlearn.accounting.ledger.totals import (
     LedgerRow,
     account_rows,
-    all_observers_colluding,
     entries_by_observer,
     entries_by_request,
+    entries_seen_by,
     format_rows,
+    full_collusion_observer,
     group_epsilon,
     observer_sort_key,
-    seen_by,
     total_curve,
     total_epsilon,
     total_mu,
 )
 from dfl_unlearn.accounting.mechanisms import Adjacency, Mechanism
-from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
+from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
@@ -74,7 +74,7 @@ __all__ = [
     "Observer",
     "PrivacyBudget",
     "PrivacyLedger",
-    "colluding",
+    "colluding_observer_id",
 ]
 
 _log = logging.getLogger(__name__)
@@ -237,10 +237,10 @@ class PrivacyLedger:
         if not owners or len(set(owners)) != len(owners):
             raise InvalidArgumentError(
                 "owners: must be at least one, each named once, "
-                f"got {validate.show(owners)}"
+                f"got {validate.safe_repr(owners)}"
             )
         check_owner(owner=owners[0])
-        curve = curve_of(mechanism)
+        curve = rdp_curve_of(mechanism)
         old = self._book.entries_of_release(release_id)
         noise_owner = old[0].noise_owner if old else owners[0]
         attempt = None if owners[0] == EVERYONE else self.attempt
@@ -595,7 +595,7 @@ class PrivacyLedger:
         ledger = cls(budget, adaptive_costs=adaptive_costs, filter_order=filter_order)
         ledger._book, ledger._lines = parse_ledger_lines(lines, path.name), lines
         if expected_head is not None:
-            check_head(lines, expected_head, path.name)
+            check_chain_contains_head(lines, expected_head, path.name)
         if has_trailing_bytes(tail):
             raise LedgerCorruptError(
                 f"{path.name} line {len(lines) + 1}: must end after its checksum, got "
@@ -638,7 +638,7 @@ class PrivacyLedger:
         known = entries_by_request(self._book.entries_of_owner(owner))
         if request is not None:
             known = {request: known.get(request, known.get("", []))}
-        return [seen_by(some, observer) for some in known.values()] or [[]]
+        return [entries_seen_by(some, observer) for some in known.values()] or [[]]
 
     def _check_budget(self, new: LedgerEntry) -> None:
         """Check that every account affected by a new entry stays within its limit.
@@ -657,7 +657,7 @@ class PrivacyLedger:
         """Check one account as it would be after the new entry, its last."""
         delta = self.budget.delta_max
         union = (
-            all_observers_colluding(after)
+            full_collusion_observer(after)
             if new.scope in ("joint", "view_joint")
             else None
         )
@@ -681,7 +681,7 @@ class PrivacyLedger:
             total = total_epsilon(seen, delta, order=self.filter_order)
             if total > cap:
                 before = total_epsilon(
-                    seen_by(after[:-1], one), delta, order=self.filter_order
+                    entries_seen_by(after[:-1], one), delta, order=self.filter_order
                 )
                 spent = round_up(before, 4)
                 raise PrivacyBudgetExceededError(
@@ -708,7 +708,7 @@ class PrivacyLedger:
         if not places:
             raise InvalidArgumentError(
                 "request_id: must have a reservation made by this ledger that is not "
-                f"settled yet, got {validate.show(request_id)}"
+                f"settled yet, got {validate.safe_repr(request_id)}"
             )
         settled = [
             replace(

@@ -22,7 +22,7 @@ from dfl_unlearn.accounting.ledger.entries import (
     EVERYONE,
     LedgerEntry,
     Observer,
-    colluding,
+    colluding_observer_id,
     observer_peers,
 )
 from dfl_unlearn.accounting.mechanisms import (
@@ -106,7 +106,9 @@ def count_exposed_releases(
     )
 
 
-def seen_by(entries: Sequence[LedgerEntry], observer: Observer) -> list[LedgerEntry]:
+def entries_seen_by(
+    entries: Sequence[LedgerEntry], observer: Observer
+) -> list[LedgerEntry]:
     """Return the entries that count for an observer, each release once."""
     releases: dict[str, LedgerEntry] = {}
     for entry in entries:
@@ -118,7 +120,7 @@ def seen_by(entries: Sequence[LedgerEntry], observer: Observer) -> list[LedgerEn
 def entries_by_observer(
     entries: Sequence[LedgerEntry], observers: Iterable[Observer]
 ) -> dict[Observer, tuple[LedgerEntry, ...]]:
-    """Return the entries seen by each observer, as in ``seen_by``.
+    """Return the entries seen by each observer, as in ``entries_seen_by``.
 
     Observers with the same view share one tuple, so a broadcast to a thousand peers is
       composed only once.
@@ -129,7 +131,7 @@ def entries_by_observer(
     for one in observers:
         key = tuple(entry.seen_by(one) for entry in audiences)
         if key not in shared:
-            shared[key] = tuple(seen_by(entries, one))
+            shared[key] = tuple(entries_seen_by(entries, one))
         seen[one] = shared[key]
     return seen
 
@@ -207,11 +209,11 @@ def group_epsilon(
     )
 
 
-def all_observers_colluding(entries: Sequence[LedgerEntry]) -> Observer | None:
+def full_collusion_observer(entries: Sequence[LedgerEntry]) -> Observer | None:
     """Return the colluding set of all peers the entries name, or None if empty."""
     audiences = {entry.observers for entry in entries}
     peers = {peer for some in audiences for one in some for peer in observer_peers(one)}
-    return colluding(peers) if peers else None
+    return colluding_observer_id(peers) if peers else None
 
 
 def account_rows(
@@ -286,9 +288,9 @@ def _rows_for_request(
     if observer is not None:
         named = [] if observer == "public" else [observer]
     seen = entries_by_observer(entries, (*named, "public"))
-    union = all_observers_colluding(entries)
+    union = full_collusion_observer(entries)
     if observer is None and union is not None and union not in seen:
-        all_seen = tuple(seen_by(entries, union))
+        all_seen = tuple(entries_seen_by(entries, union))
         if all(len(all_seen) > len(seen[one]) for one in named):
             named.append(union)
             seen[union] = all_seen
@@ -301,7 +303,7 @@ def _rows_for_request(
         (epsilon, spent), most = totals[id(seen[one])], cap(one)
         peers = observer_peers(one)
         several = peers if len(peers) > 1 else ()
-        apart = sum(len(seen_by(entries, f"peer:{peer}")) for peer in several)
+        apart = sum(len(entries_seen_by(entries, f"peer:{peer}")) for peer in several)
         rows.append(
             replace(
                 blank,

@@ -96,7 +96,7 @@ def discrete_gaussian(
     if not 0 < variance <= _LARGEST_VARIANCE:
         raise InvalidPrivacyParameterError(
             "variance: must be above 0 and at most 2**80, got "
-            f"{validate.show(variance)}; use a coarser grid"
+            f"{validate.safe_repr(variance)}; use a coarser grid"
         )
     validate.integer(at_least=0, size=size)
     words = _RandomWords(random_bytes)  # per call: a fork would copy a shared buffer
@@ -104,7 +104,9 @@ def discrete_gaussian(
     missing = size
     while missing > 0:
         # For large variances 3 of 4 proposals are accepted; the surplus is dropped.
-        batch = _gaussian_batch(words, variance, min(_BATCH, missing * 4 // 3 + 64))
+        batch = _accepted_gaussian_draws(
+            words, variance, min(_BATCH, missing * 4 // 3 + 64)
+        )
         found.append(batch[:missing])
         missing -= len(found[-1])
     return np.concatenate(found)
@@ -140,13 +142,13 @@ def to_grid(value: NDArray[np.float64], grid: float) -> NDArray[np.int64]:
     """Convert finite values to integer grid steps, rounding half to even."""
     with np.errstate(over="ignore"):
         steps = np.rint(value / grid)
-    _check_exact(steps, grid)
+    _check_steps_fit_float64(steps, grid)
     return steps.astype(np.int64)
 
 
 def from_grid(steps: NDArray[np.int64], grid: float) -> NDArray[np.float64]:
     """Convert integer grid steps to float64 values, exactly."""
-    _check_exact(steps, grid)
+    _check_steps_fit_float64(steps, grid)
     with np.errstate(over="ignore"):
         value = steps.astype(np.float64) * grid
     if not np.isfinite(value).all():
@@ -211,7 +213,7 @@ class _RationalArray:
         return Fraction(self._numerators[self._which[place]], self._b)
 
 
-def _gaussian_batch(
+def _accepted_gaussian_draws(
     words: _RandomWords, variance: Fraction | int, tries: int
 ) -> NDArray[np.int64]:
     """Return the accepted draws out of ``tries`` proposals (algorithm 3)."""
@@ -302,7 +304,9 @@ def _resolve_tie(words: _RandomWords, chance: Fraction) -> bool:
             return drawn < floor
 
 
-def _check_exact(steps: NDArray[np.float64] | NDArray[np.int64], grid: float) -> None:
+def _check_steps_fit_float64(
+    steps: NDArray[np.float64] | NDArray[np.int64], grid: float
+) -> None:
     if not (np.abs(steps) < _EXACT).all():
         raise NumericalError(
             f"value: must be below 2**53 steps of the grid {grid!r}, got "

@@ -22,8 +22,8 @@ from dfl_unlearn.cli.output import (
     common,
     json_text,
     print_error,
-    print_location,
     print_result,
+    print_results_path,
 )
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def audit(
     if common.as_json:
         print_result(json_text({"folder": str(trained.folder), "audits": found}))
     else:
-        print_location(trained.folder / "outcomes")
+        print_results_path(trained.folder / "outcomes")
     if any(audit["verdict"] == "refuted" for audit in found):
         sys.exit(3)
 

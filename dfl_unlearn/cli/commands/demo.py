@@ -56,16 +56,16 @@ def demo(
     [bold]report.html[/bold] to [bold]runs/demo[/bold].
     """
     set_common_options(runs, as_json, quiet, debug)
-    from dfl_unlearn.experiment import DEMO, read_experiment, run_experiment
+    from dfl_unlearn.experiment import DEMO, experiment_from_dict, run_experiment
 
-    experiment = read_experiment({**DEMO, "name": name})
+    experiment = experiment_from_dict({**DEMO, "name": name})
     remote = RayOptions(ray_address, ray_allow_remote)
     experiment = with_execution_options(
         experiment, engine, workers, remote, allow_large=allow_large
     )
     if not as_json:
         print_info(_INTRODUCTION)
-    exact = cache(_exact_unlearning)
+    exact = cache(_exact_unlearning_example)
     how = partial(run_experiment, runs=common.runs, also=_report_examples(exact))
     run_and_print(
         experiment, page=True, how=how, finale=lambda: _print_exact_unlearning(exact())
@@ -103,7 +103,7 @@ def _report_examples(exact: "Callable[[], ProtocolComparison]") -> "Iterator[Exa
     yield LeadExample(
         "Exact unlearning of a backdoored peer with one broadcast",
         _describe_one_shot(exact()),
-        _source_code(_exact_unlearning),
+        _source_code(_exact_unlearning_example),
         exact(),
     )
     yield (
@@ -111,15 +111,15 @@ def _report_examples(exact: "Callable[[], ProtocolComparison]") -> "Iterator[Exa
         "Certificates hold for linear models. Such a model is more accurate on the "
         "features of a frozen extractor than on pixels. The features here are random "
         'and need no download; for photographs, use "dinov2-small".',
-        _source_code(_head_on_features),
-        _head_on_features(),
+        _source_code(_head_on_features_example),
+        _head_on_features_example(),
     )
     yield (
         "With a server",
         "Federated averaging (FedAvg) with three federated unlearning baselines, "
         "none of which has a certificate. Any other topology can replace the server.",
-        _source_code(_server_baselines),
-        _server_baselines(),
+        _source_code(_server_baselines_example),
+        _server_baselines_example(),
     )
 
 
@@ -128,7 +128,7 @@ def _source_code(example: "Callable[[], ProtocolComparison]") -> str:
     return body.replace("return ", "result = ").strip()
 
 
-def _exact_unlearning() -> "ProtocolComparison":
+def _exact_unlearning_example() -> "ProtocolComparison":
     from dfl_unlearn import (
         ForgetRequest,
         PeerData,
@@ -146,7 +146,7 @@ def _exact_unlearning() -> "ProtocolComparison":
     return compare(run, ForgetRequest.whole_peer(3), names)
 
 
-def _server_baselines() -> "ProtocolComparison":
+def _server_baselines_example() -> "ProtocolComparison":
     from dfl_unlearn import (
         ForgetRequest,
         LocalSteps,
@@ -166,7 +166,7 @@ def _server_baselines() -> "ProtocolComparison":
     return compare(run, ForgetRequest.whole_peer(3), names)
 
 
-def _head_on_features() -> "ProtocolComparison":
+def _head_on_features_example() -> "ProtocolComparison":
     from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
 
     data = PeerData.load("digits", peers=8).with_features("random", width=256)

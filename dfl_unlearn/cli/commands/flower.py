@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn.cli.commands.report import report_app
+from dfl_unlearn.cli.commands.report import write_flower_app_report
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -23,8 +23,8 @@ from dfl_unlearn.cli.output import (
     json_text,
     print_block,
     print_info,
-    print_location,
     print_result,
+    print_results_path,
 )
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def flower(
     """
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn._core.files.config_file import parse_override
-    from dfl_unlearn.engine.training.memory import large_allowed
+    from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
     from dfl_unlearn.flower import run_app
     from dfl_unlearn.flower.apps import load_app
     from dfl_unlearn.reporting.results.flower_app import AppView, check_output_folder
@@ -98,7 +98,7 @@ def flower(
     config = {".".join(k): value for k, value in map(parse_override, settings or ())}
     check_output_folder(out or runs_root(runs), shared=out is None)
     # Keep the app's own output out of the results on stdout.
-    with redirect_stdout(sys.stderr), large_allowed(allow_large):
+    with redirect_stdout(sys.stderr), skip_memory_checks(allow_large):
         schedule, source = load_app(app, config, {}).schedule(topology, peers), None
         if forget_peer is not None:
             number = re.fullmatch(r"-?[0-9]{1,9}", forget_peer)
@@ -116,19 +116,24 @@ def flower(
         view = AppView.of(network, forget_peer=source)
     name = "-".join(re.findall(r"[A-Za-z0-9]+", view.name))[:60] or "flower-app"
     folder = view.save(out or RunFolder.create(runs, name).root)
-    page = report_app(folder, ("png",), None)
+    page = write_flower_app_report(folder, ("png",), None)
     if common.as_json:
         print_result(
-            json_text({"folder": str(folder), "report": str(page), **_app_json(view)})
+            json_text(
+                {"folder": str(folder), "report": str(page), **_app_results_json(view)}
+            )
         )
         return
     _print_app_results(view)
     print_info("")
-    print_location(folder, page=True)
+    print_results_path(folder, page=True)
 
 
 def _print_app_results(view: "AppView") -> None:
-    from dfl_unlearn.reporting.results.figures.series import evenly_spaced, format_hops
+    from dfl_unlearn.reporting.results.figures.series import (
+        evenly_spaced_indices,
+        format_hops,
+    )
 
     print_result(f"{view.name}: {view.headline}")
     caption, rows = view.final_table()
@@ -137,7 +142,7 @@ def _print_app_results(view: "AppView") -> None:
     if view.measured:
         hops, rows = view.by_hop(), []
         most = max(hop.norm for hop in hops) or 1.0
-        for hop in (hops[k] for k in evenly_spaced(len(hops), _MOST_HOPS)):
+        for hop in (hops[k] for k in evenly_spaced_indices(len(hops), _MOST_HOPS)):
             count = len(hop.peers)
             named = f"peer{'s' * (count > 1)} {', '.join(map(str, hop.peers))}"
             who = named if count <= 4 else f"{count} peers"
@@ -161,7 +166,7 @@ def _format_columns(rows: list[list[str]]) -> str:
     return "\n".join(f"  {line}" for line in lines)
 
 
-def _app_json(view: "AppView") -> dict[str, Any]:
+def _app_results_json(view: "AppView") -> dict[str, Any]:
     """Return the last round's metrics and influence, per peer, as JSON values."""
     metrics: dict[str, Any] = {}
     for (world, phase, name), values in view.metrics.items():

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn.cli.helpers import build_from_arguments
+from dfl_unlearn.cli.helpers import build_protocol_or_method
 from dfl_unlearn.cli.options import AsJson, Debug, Quiet, set_common_options
 from dfl_unlearn.cli.output import common, display_path, print_info, print_result
 from dfl_unlearn.errors import InvalidArgumentError
@@ -74,10 +74,12 @@ def graph(
     from dfl_unlearn.unlearning.single_model.interface import methods
 
     kind: Any = methods.get(method)
-    how = build_from_arguments(kind, fields, method)
+    how = build_protocol_or_method(kind, fields, method)
     verifier = Verifier(references=references, seed=seed)
     data = load_graph(name, seed=seed)
-    wanted = graph_request(data, nodes, edges, fraction, features=features, seed=seed)
+    wanted = request_from_options(
+        data, nodes, edges, fraction, features=features, seed=seed
+    )
     recipe = getattr(kind, "trained_by", None) if network == "sgc" else None
     trained = train(data, network, recipe=recipe and recipe(), seed=seed)
     print_info(
@@ -102,7 +104,7 @@ def graph(
     print_info(f"report: {display_path(page)}")
 
 
-def graph_request(
+def request_from_options(
     graph: "GraphData",
     nodes: str | None,
     edges: str | None,
@@ -125,7 +127,7 @@ def graph_request(
             raise InvalidArgumentError(
                 f"{option}: must be numbers such as "
                 f"{'0,32' if option == 'nodes' else '0-1,4-7'}, got "
-                f"{validate.show(text)}"
+                f"{validate.safe_repr(text)}"
             ) from None
 
     if nodes is not None and fraction is not None:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from dfl_unlearn.cli.helpers import build_from_arguments
+from dfl_unlearn.cli.helpers import build_protocol_or_method
 from dfl_unlearn.cli.options import AsJson, Debug, Quiet, set_common_options
 from dfl_unlearn.cli.output import (
     common,
@@ -89,7 +89,7 @@ def language(
     if name is not None and "=" in name:  # the first argument is a hyperparameter
         fields = [name, *(fields or ())]
         name = None
-    how = build_from_arguments(_get_text_method(method), fields, method)
+    how = build_protocol_or_method(_get_text_method(method), fields, method)
     chosen = parse_text_indices(forget)
     validate.integer(threads=threads, at_least=1)
     if out is not None:
@@ -156,7 +156,7 @@ def parse_text_indices(text: str) -> list[int]:
         if not first.strip().isdecimal() or (last and not last.strip().isdecimal()):
             raise InvalidArgumentError(
                 "forget: must be text indices such as 0-7,12, got "
-                f"{validate.show(text)}"
+                f"{validate.safe_repr(text)}"
             )
         found |= set(range(int(first), int(last or first) + 1))
     return sorted(found)

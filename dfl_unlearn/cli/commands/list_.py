@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn._core.validate import show
+from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.cli.options import AsJson, Debug, set_common_options
 from dfl_unlearn.cli.output import common, json_text, print_result
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
@@ -38,7 +38,8 @@ def list_(
     verbose: Annotated[
         bool,
         typer.Option(
-            "--verbose", help="Also show each entry's settings and where it is defined."
+            "--verbose",
+            help="Also safe_repr each entry's settings and where it is defined.",
         ),
     ] = False,
     as_json: AsJson = False,
@@ -48,7 +49,7 @@ def list_(
     set_common_options(None, as_json, False, debug)
     if kind is not None and kind not in KINDS:
         raise InvalidArgumentError(
-            f"KIND: must be one of {', '.join(KINDS)}, got {show(kind)}"
+            f"KIND: must be one of {', '.join(KINDS)}, got {safe_repr(kind)}"
         )
     found = {k: describe_entries(load_registry(k)) for k in ([kind] if kind else KINDS)}
     if common.as_json:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from dfl_unlearn._core.validate import show
+from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.cli.helpers import find_run_folder
 from dfl_unlearn.cli.options import AsJson, Debug, Quiet, Runs, set_common_options
 from dfl_unlearn.cli.output import common, json_text, print_result
@@ -39,8 +39,8 @@ def report(
     """Regenerate the figures and HTML report of a run or sweep, with all outcomes."""
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.evaluation.view import evaluate
+    from dfl_unlearn.experiment.run_unlearning import write_results
     from dfl_unlearn.experiment.schema import ReportSection
-    from dfl_unlearn.experiment.trials import write_results
     from dfl_unlearn.reporting.results.flower_app import APP
     from dfl_unlearn.reporting.results.sweep import PLAN
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -52,11 +52,11 @@ def report(
         if kind not in ("png", "svg", "pdf", "gif", "mp4"):
             raise InvalidArgumentError(
                 "--figures: must be png, svg, pdf, gif, mp4 or a comma-separated "
-                f"list of them, got {show(kind)}"
+                f"list of them, got {safe_repr(kind)}"
             )
     folder = find_run_folder(run_name, apps=True)
     if (folder / APP).is_file():
-        written = str(report_app(folder, formats, out))
+        written = str(write_flower_app_report(folder, formats, out))
         print_result(json_text({"report": written}) if common.as_json else written)
         return
     if (folder / PLAN).is_file():
@@ -79,7 +79,9 @@ def report(
         print_result(str(page))
 
 
-def report_app(folder: Path, formats: Sequence[str], out: Path | None) -> Path:
+def write_flower_app_report(
+    folder: Path, formats: Sequence[str], out: Path | None
+) -> Path:
     """Write the figures and HTML report of a Flower app's run; return its path."""
     from dfl_unlearn.reporting.plots import plot
     from dfl_unlearn.reporting.plots.animation import animate

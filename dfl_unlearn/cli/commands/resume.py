@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from dfl_unlearn._core.validate import clean
+from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn.cli.helpers import (
     RayOptions,
     execution_from_options,
@@ -31,8 +31,8 @@ from dfl_unlearn.cli.output import (
     json_text,
     print_block,
     print_info,
-    print_location,
     print_result,
+    print_results_path,
 )
 
 
@@ -146,6 +146,7 @@ def resume(
     print_info(f"Digest of the results: {trained.digest}")
     peer = trained.data.retained.nonzero()[0][0]
     print_info(
-        f"Next: dfl-unlearn unlearn {clean(run_name)} --peer {peer} --fraction 0.1"
+        f"Next: dfl-unlearn unlearn {strip_control_chars(run_name)} --peer {peer} "
+        "--fraction 0.1"
     )
-    print_location(folder)
+    print_results_path(folder)

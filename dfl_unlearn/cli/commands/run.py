@@ -66,7 +66,7 @@ def run(
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn._core.files.config_file import to_toml
     from dfl_unlearn.experiment import (
-        build_parts,
+        build_topology_data_model,
         check_requests,
         load_experiment,
         to_config,
@@ -80,7 +80,7 @@ def run(
         experiment, engine, workers, remote, allow_large=allow_large
     )
     if dry_run:
-        parts = build_parts(experiment, max_graph_mb=max_graph_mb)
+        parts = build_topology_data_model(experiment, max_graph_mb=max_graph_mb)
         check_requests(experiment, *parts)
         config = to_config(experiment)
         print_result(json_text(config) if common.as_json else to_toml(config).rstrip())

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from dfl_unlearn._core.signals import StoppedError
-from dfl_unlearn._core.validate import clean, one_of, show
+from dfl_unlearn._core.validate import one_of, safe_repr, strip_control_chars
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -26,8 +26,8 @@ from dfl_unlearn.cli.output import (
     json_text,
     print_error,
     print_info,
-    print_location,
     print_result,
+    print_results_path,
 )
 from dfl_unlearn.errors import InvalidArgumentError
 
@@ -173,7 +173,7 @@ def _parse_seeds(text: str) -> list[int]:
         return [int(part) for part in text.split(",")]
     except ValueError:
         raise InvalidArgumentError(
-            f"--seeds: must be comma-separated integers, got {show(text)}; e.g. "
+            f"--seeds: must be comma-separated integers, got {safe_repr(text)}; e.g. "
             "--seeds 0,1,2"
         ) from None
 
@@ -238,8 +238,8 @@ def run_and_print_sweep(
             f"({time.monotonic() - began:.1f} s)"
         )
         print_info(f"Tables: {display_path(folder / 'table.csv')}, table.parquet")
-        print_info(f"Next: dfl-unlearn report {clean(sweep.name)}")
-        print_location(folder, page=(folder / "report.html").is_file())
+        print_info(f"Next: dfl-unlearn report {strip_control_chars(sweep.name)}")
+        print_results_path(folder, page=(folder / "report.html").is_file())
     for failure in failed:
         print_error(f"failed: {failure}")
     if failed:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn._core.validate import clean, show
-from dfl_unlearn.cli.helpers import build_from_arguments, find_run_folder
+from dfl_unlearn._core.validate import safe_repr, strip_control_chars
+from dfl_unlearn.cli.helpers import build_protocol_or_method, find_run_folder
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -25,9 +25,9 @@ from dfl_unlearn.cli.output import (
     json_text,
     outcome_json,
     print_info,
-    print_location,
     print_outcome,
     print_result,
+    print_results_path,
 )
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 
@@ -140,15 +140,15 @@ def unlearn(
     [bold]dfl-unlearn unlearn demo --peer 3 --indices 0,4 epsilon=0.5 --commit[/bold].
     """
     set_common_options(runs, as_json, quiet, debug)
-    from dfl_unlearn.engine.training.memory import large_allowed
+    from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
     from dfl_unlearn.evaluation.view import evaluate
     from dfl_unlearn.simulation.simulator import load_run
     from dfl_unlearn.unlearning.apply import unlearn as run_unlearning
     from dfl_unlearn.unlearning.contracts import unlearners
-    from dfl_unlearn.unlearning.screening import Screening
+    from dfl_unlearn.unlearning.request_limits import Screening
     from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, kept_certificate
 
-    how: UnlearningProtocol = build_from_arguments(
+    how: UnlearningProtocol = build_protocol_or_method(
         unlearners.get(protocol), fields, protocol
     )
     ways = (indices, fraction, whole, class_id, request_file, leave)
@@ -163,7 +163,7 @@ def unlearn(
         for given_request in [requests] if coalesce else [[one] for one in requests]:
             if last is not None and not commit:
                 trained = last.as_run()
-            with large_allowed(allow_large):
+            with skip_memory_checks(allow_large):
                 outcome = run_unlearning(
                     trained,
                     given_request,
@@ -197,10 +197,10 @@ def unlearn(
     else:
         print_info(
             "This was a trial: the run is unchanged. For a report of all trials: "
-            f"dfl-unlearn report {quote(clean(run_name))}"
+            f"dfl-unlearn report {quote(strip_control_chars(run_name))}"
         )
     assert folder is not None
-    print_location(folder)
+    print_results_path(folder)
 
 
 def _parse_peer(text: str, labels: Sequence[str]) -> int | str:
@@ -247,19 +247,21 @@ def parse_requests(
         )
     if peer is not None and chosen[0] == "--request":
         raise InvalidArgumentError(
-            f"request: --request takes no --peer, got {clean(str(peer))}; set peer or "
-            "peers in the file"
+            "request: --request takes no --peer, got "
+            f"{strip_control_chars(str(peer))}; set peer or peers in the file"
         )
     if file is not None:
-        from dfl_unlearn._core.dataclass_parsing import read_strict
+        from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
         from dfl_unlearn._core.files.config_file import read_config_file
         from dfl_unlearn.experiment.schema import RequestForm, RequestList
 
         content = read_config_file(file)
         if "forget" not in content:
-            return [read_strict(RequestForm, content, file.name).build()]
+            return [parse_dataclass_strict(RequestForm, content, file.name).build()]
         forms = {ForgetRequest: RequestForm}
-        return list(read_strict(RequestList, content, file.name, forms=forms).forget)
+        return list(
+            parse_dataclass_strict(RequestList, content, file.name, forms=forms).forget
+        )
     if class_id is not None:
         return [ForgetRequest.class_(class_id, None if peer is None else [peer])]
     assert peer is not None
@@ -272,6 +274,6 @@ def parse_requests(
         rows = [int(part) for part in indices.split(",")]
     except ValueError:
         raise InvalidArgumentError(
-            f"--indices: must be comma-separated integers, got {show(indices)}"
+            f"--indices: must be comma-separated integers, got {safe_repr(indices)}"
         ) from None
     return [ForgetRequest.samples(peer, indices=rows)]

@@ -76,7 +76,7 @@ class FeatureCache:
             _log.warning(
                 "features are not cached because %s cannot be used (%s); delete it, "
                 "or set XDG_CACHE_HOME to a writable folder",
-                validate.clean(str(self._path)),
+                validate.strip_control_chars(str(self._path)),
                 summarize_error(error),
             )
             self._path = None

@@ -53,12 +53,12 @@ def locate_model(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
         raise UnknownNameError(
             f"extractor: must be random, {', '.join(SHORT_NAMES)}, owner/model on the "
             "model hub, timm/model, torchvision/model or an existing folder, got "
-            f"{validate.show(options.use)}; check the name or the path"
+            f"{validate.safe_repr(options.use)}; check the name or the path"
         )
     if not _has_model(folder):
         raise MissingDataError(
             "extractor: must have config.json and model.safetensors, got "
-            f"{validate.clean(name)} without them; save the model with "
+            f"{validate.strip_control_chars(name)} without them; save the model with "
             "save_pretrained (pickled weights can run code and are not opened)"
         )
     return folder, again
@@ -84,7 +84,7 @@ def _has_model(folder: Path) -> bool:
 
 
 @contextmanager
-def _hub_progress_bars(shown: bool) -> Iterator[None]:
+def _toggle_hub_progress_bars(shown: bool) -> Iterator[None]:
     """Temporarily hide the hub's progress bars unless ``shown`` is true."""
     utils = import_optional("huggingface_hub.utils")
     hidden = not shown and not utils.are_progress_bars_disabled()
@@ -112,7 +112,7 @@ def _download_model(name: str, revision: str | None, *, progress: bool) -> Path:
                 return folder
             progress = False
     try:
-        with _hub_progress_bars(progress):
+        with _toggle_hub_progress_bars(progress):
             return Path(download(name, **wanted))
     except Exception as error:  # HTTP libraries raise their own exception types
         short = name.partition("/")[2]

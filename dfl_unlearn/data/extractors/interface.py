@@ -110,8 +110,9 @@ class FeatureOptions:
         for name, value in self._specified_options(*_OF_SOME).items():
             if name not in allowed:
                 raise InvalidArgumentError(
-                    f"{name}: must be omitted for {of}, got {validate.show(value)}; "
-                    f"the supported options are {', '.join(allowed)}"
+                    f"{name}: must be omitted for {of}, got "
+                    f"{validate.safe_repr(value)}; the supported options are "
+                    f"{', '.join(allowed)}"
                 )
 
     def recipe(self) -> dict[str, Any]:
@@ -130,7 +131,7 @@ class FeatureOptions:
         except (RuntimeError, AssertionError, ImportError) as error:
             raise InvalidArgumentError(
                 f"device: must be one that this machine has, got "
-                f"{validate.show(self.device)}; use 'cpu'"
+                f"{validate.safe_repr(self.device)}; use 'cpu'"
             ) from error
         return torch.device(self.device)
 
@@ -171,8 +172,9 @@ def pool_features(output: Any) -> Tensor:
     if not isinstance(output, Tensor) or output.ndim not in (2, 3, 4):
         got = tuple(output.shape) if isinstance(output, Tensor) else type(output)
         raise DataError(
-            "extractor: must return features of shape (B, K), tokens (B, T, D) or maps "
-            f"(B, K, H, W), got {validate.show(got)}; flatten them to one such tensor"
+            "extractor: must return features of shape (B, K), tokens (B, T, D) or "
+            f"maps (B, K, H, W), got {validate.safe_repr(got)}; flatten them to one "
+            "such tensor"
         )
     if output.ndim == 3 and output.shape[1] > 1:
         return torch.cat([output[:, 0], output[:, 1:].mean(1)], dim=1)
@@ -192,4 +194,6 @@ def check_batch_independence(among: Tensor, alone: Tensor, row: int) -> None:
 def summarize_error(error: BaseException) -> str:
     """Return the type and the start of the message of a third-party exception."""
     lines = str(error).strip().splitlines() or [""]
-    return validate.clean(f"{type(error).__name__}: {lines[0][:160]}").rstrip(". :")
+    return validate.strip_control_chars(
+        f"{type(error).__name__}: {lines[0][:160]}"
+    ).rstrip(". :")

@@ -40,7 +40,7 @@ def pretrained_extractor(options: FeatureOptions, *, texts: bool) -> Extractor:
         options.only("revision", "saw", of="a text encoder")
     options.only("pixels", "mean", "std", "revision", "saw", of="a pretrained model")
     folder, again = locate_model(options)
-    name = validate.clean(Path(again.use).name)
+    name = validate.strip_control_chars(Path(again.use).name)
     with _convert_load_errors(name):
         weights, settings = model_digests(folder)
         of_timm = "pretrained_cfg" in _read_json(folder / "config.json", {})
@@ -90,7 +90,7 @@ def with_preprocessing(
 def load_preprocessing(place: str | Path) -> Preprocessing:
     """Return the preprocessing saved with a transformers model."""
     with (
-        _convert_load_errors(validate.clean(str(place))),
+        _convert_load_errors(validate.strip_control_chars(str(place))),
         _quiet_transformers() as transformers,
     ):
         found = transformers.AutoImageProcessor.from_pretrained(

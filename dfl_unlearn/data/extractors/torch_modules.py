@@ -42,7 +42,7 @@ def torchvision_extractor(options: FeatureOptions) -> Extractor:
     if weights is None:
         raise UnknownNameError(
             "extractor: must be a classifier of torchvision, got "
-            f"{validate.show(options.use)}; write e.g. torchvision/resnet18, or "
+            f"{validate.safe_repr(options.use)}; write e.g. torchvision/resnet18, or "
             "torchvision/resnet50.IMAGENET1K_V1"
         )
 

@@ -52,7 +52,7 @@ def make_feature_options(extractor: object, given: Mapping[str, Any]) -> Feature
     else:
         raise InvalidTypeError(
             "extractor: must be a name, a folder, a module or a function, got "
-            f"{validate.show(extractor)}; give e.g. 'dinov2-small' or 'random'"
+            f"{validate.safe_repr(extractor)}; give e.g. 'dinov2-small' or 'random'"
         )
     return FeatureOptions.of(name, given)
 
@@ -75,7 +75,7 @@ def replace_with_features(
             "call with_features only once"
         )
     options.torch_device()
-    centre = _centring_inputs(data, options, public)
+    centre = _inputs_for_centring(data, options, public)
     if centre is not None:
         _check_disjoint_from_peers(data, centre, tests=public is None)
     extractor = _select_extractor(data, options, own)
@@ -149,12 +149,12 @@ def _select_extractor(
     if data.texts:
         raise DataError(
             "extractor: must be a text encoder for texts, got "
-            f"{validate.show(options.use)}; use e.g. all-MiniLM-L6-v2"
+            f"{validate.safe_repr(options.use)}; use e.g. all-MiniLM-L6-v2"
         )
     return torchvision_extractor(options)
 
 
-def _centring_inputs(
+def _inputs_for_centring(
     data: PeerData, options: FeatureOptions, public: Any
 ) -> Tensor | None:
     """Return the inputs used to centre the features, or None."""
@@ -193,8 +193,8 @@ def _convert_public_inputs(data: PeerData, public: Any) -> Tensor:
         "a list of strings" if data.texts else f"an array of samples of shape {shape}"
     )
     raise DataError(
-        f"public: must be {needed}, got {validate.show(public)}; give inputs like the "
-        "peers', without labels"
+        f"public: must be {needed}, got {validate.safe_repr(public)}; give inputs like "
+        "the peers', without labels"
     )
 
 

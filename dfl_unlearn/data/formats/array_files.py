@@ -54,10 +54,10 @@ def arrays(
     """
     validate.of_type((str, Path), file=file)
     validate.number(test_share=test_share, at_least=0, below=1)
-    where = validate.clean(str(file))
+    where = validate.strip_control_chars(str(file))
     found = read_arrays(file)
     if set(found) not in (set(_TRAIN), {*_TRAIN, *_TEST}):
-        got = ", ".join(validate.clean(key)[:80] for key in sorted(found))
+        got = ", ".join(validate.strip_control_chars(key)[:80] for key in sorted(found))
         raise InputFileError(
             f"{where}: must hold the arrays inputs and labels, and test_inputs and "
             f"test_labels or neither, got {got or 'none'}; save them under these names"

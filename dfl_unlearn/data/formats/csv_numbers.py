@@ -71,7 +71,7 @@ def detect_number_format(
     groups: dict[str, Cell] = {}
     unclear: dict[str, Cell] = {}
     for row, text in cells:
-        kind, mark = _classify_mark(normalize_number(text))
+        kind, mark = _classify_separator(normalize_number(text))
         if mark:
             {"decimal": decimals, "groups": groups, "": unclear}[kind].setdefault(
                 mark, (row, text)
@@ -97,7 +97,7 @@ def detect_number_format(
     return NumberFormat(decimal=mark, groups=other in groups)
 
 
-def _classify_mark(text: str) -> tuple[str, str]:
+def _classify_separator(text: str) -> tuple[str, str]:
     """Return the role of a number's mark (``decimal``, ``groups``, "") and the mark."""
     number = text.lstrip("+-").partition("e")[0].partition("E")[0]
     points, commas = number.count("."), number.count(",")
@@ -128,11 +128,11 @@ def _parse_number(text: str, decimal: str, *, groups: bool) -> float | None:
 def _ambiguity_message(place: Callable[[int], str], cell: Cell, *others: Cell) -> str:
     """Return the error message for an ambiguous number."""
     beside = "".join(
-        f", given {validate.show(text)} in line {place(row).rpartition(':')[2]}"
+        f", given {validate.safe_repr(text)} in line {place(row).rpartition(':')[2]}"
         for row, text in others[:1]
     )
     return (
-        f"{place(cell[0])}: {validate.show(cell[1])} may have a decimal mark or a "
+        f"{place(cell[0])}: {validate.safe_repr(cell[1])} may have a decimal mark or a "
         f"thousands separator{beside}; specify decimal='.' or decimal=',', or write "
         "numbers without thousands separators"
     )

@@ -45,7 +45,7 @@ def read_csv(
     ``columns``, ignoring case; they identify the header row and the separator.
     ``decimal=None`` infers the decimal mark. Columns are numeric, boolean or strings.
     """
-    where = validate.clean(str(path))
+    where = validate.strip_control_chars(str(path))
     if decimal is not None:
         validate.one_of((".", ","), decimal=decimal)
     text = _read_text(Path(path), where)
@@ -61,7 +61,7 @@ def read_csv(
         frame, separator, decimal
     ):
         frame = _parse_rows(body, separator, names, where, None)
-    lines = above + _record_line_numbers(body, separator, len(frame))
+    lines = above + _line_numbers_of_records(body, separator, len(frame))
 
     def place(row: int) -> str:
         return f"{where}:{lines[row]}"
@@ -73,7 +73,7 @@ def read_csv(
     if more.any():
         raise DataError(
             f"{place(more.idxmax())}: must have {len(names)} cells like the header, "
-            f"got more; put text with {validate.show(separator)} into quotes"
+            f"got more; put text with {validate.safe_repr(separator)} into quotes"
         )
     frame = _convert_string_columns(frame, separator, decimal, place)
     return frame.set_axis(lines[frame.index.to_numpy()], axis=0).rename_axis("line")
@@ -111,8 +111,8 @@ def _find_header(
     if not found:
         raise DataError(
             f"{where}: must have a row with the column names "
-            f"{validate.show(list(columns))}, got {validate.show(widest)}; give a "
-            "column's name as the file has it"
+            f"{validate.safe_repr(list(columns))}, got {validate.safe_repr(widest)}; "
+            "give a column's name as the file has it"
         )
     # A title may contain the same names, so take the first of the widest rows.
     _, mark, names, line = max(found, key=lambda entry: entry[0])
@@ -122,7 +122,7 @@ def _find_header(
     if twice:
         raise DataError(
             f"{where}:{line}: columns must have different names, got "
-            f"{validate.show(sorted(twice))} twice; rename one"
+            f"{validate.safe_repr(sorted(twice))} twice; rename one"
         )
     begin = 0
     for _ in range(line):
@@ -168,12 +168,14 @@ def _parse_rows(
     except (ValueError, pd.errors.ParserWarning) as error:
         raise InputFileError(
             f"{where}: cannot be read as a table "
-            f"({validate.clean(str(error)).strip()[:200]}); look for "
+            f"({validate.strip_control_chars(str(error)).strip()[:200]}); look for "
             "quotes that do not close, or rows of another length"
         ) from error
 
 
-def _record_line_numbers(body: str, separator: str, records: int) -> NDArray[np.int64]:
+def _line_numbers_of_records(
+    body: str, separator: str, records: int
+) -> NDArray[np.int64]:
     """Return the line number, from 1, at which each record begins."""
     plain = np.arange(1, records + 1)
     if body.count("\n") + (not body.endswith("\n")) == records:
@@ -255,9 +257,9 @@ def _parse_numeric_column(
     values = [value for value in read if value is not None]
     if len(values) < len(read):
         at = read.index(None)
-        got = validate.show(column.iloc[at])
+        got = validate.safe_repr(column.iloc[at])
         raise DataError(
-            f"{place(column.index[at])}: column {validate.show(column.name)} must "
+            f"{place(column.index[at])}: column {validate.safe_repr(column.name)} must "
             f"hold numbers like its other cells, got {got}; "
             "correct the cell, or leave it empty"
         )

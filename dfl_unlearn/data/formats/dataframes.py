@@ -14,10 +14,10 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, held_out
 from dfl_unlearn.data.formats.in_memory import (
-    as_frame,
     as_labels,
     frame_to_tensor,
-    is_table,
+    is_dataframe_or_series,
+    polars_to_pandas,
 )
 from dfl_unlearn.data.formats.texts import earliest_date, pack_texts
 from dfl_unlearn.data.labels import (
@@ -102,7 +102,9 @@ def from_frames(
     )
     if known.found and known.values is None:
         rows = sum(map(len, labels))
-        check_not_regression(f"label {validate.show(columns.label)}", rows, known.count)
+        check_not_regression(
+            f"label {validate.safe_repr(columns.label)}", rows, known.count
+        )
     owners, names = _row_owners(frames, columns.peer)
     batches = [TensorBatch(x, y) for x, y in zip(parts, labels, strict=True)]
     if test is None:
@@ -130,18 +132,18 @@ def from_frames(
 
 def _normalize_frame(frame: Any, place: str) -> Any:
     """Return a DataFrame with string column names and without a saved index column."""
-    if not is_table(frame) or len(frame.shape) != 2:
+    if not is_dataframe_or_series(frame) or len(frame.shape) != 2:
         raise DataError(
             f"{place}: must be a pandas DataFrame or the path of a table, got "
             f"{type(frame).__name__}; for arrays use PeerData.from_tensors"
         )
-    frame = as_frame(frame)
+    frame = polars_to_pandas(frame)
     frame = frame.set_axis([str(name) for name in frame.columns], axis=1)
     if not frame.columns.is_unique:
         twice = frame.columns[frame.columns.duplicated()][0]
         raise DataError(
-            f"{place}: columns must have different names, got {validate.show(twice)} "
-            "twice; rename one"
+            f"{place}: columns must have different names, got "
+            f"{validate.safe_repr(twice)} twice; rename one"
         )
     first = frame.columns[0] if frame.shape[1] else ""
     if first.startswith(("Unnamed: ", "\0")) and _is_index_column(frame[first]):
@@ -166,8 +168,9 @@ def _resolve_columns(frame: Any, columns: ColumnRoles) -> tuple[ColumnRoles, lis
         if len(near) == 1:
             return str(near[0])
         raise DataError(
-            f"{argument}: must be a column of the table, got {validate.show(name)} "
-            f"and the columns {validate.show(list(frame.columns))}; name one of them"
+            f"{argument}: must be a column of the table, got "
+            f"{validate.safe_repr(name)} and the columns "
+            f"{validate.safe_repr(list(frame.columns))}; name one of them"
         )
 
     label = found(columns.label, "label")
@@ -176,8 +179,8 @@ def _resolve_columns(frame: Any, columns: ColumnRoles) -> tuple[ColumnRoles, lis
     date = None if columns.date is None else found(columns.date, "date")
     if text is not None and (columns.features is not None or columns.one_hot):
         raise DataError(
-            f"text: must be the only input, got {validate.show(text)} together with "
-            "features or one_hot; leave these out"
+            f"text: must be the only input, got {validate.safe_repr(text)} together "
+            "with features or one_hot; leave these out"
         )
     chosen = columns.features if text is None else text
     if isinstance(chosen, str):
@@ -189,14 +192,14 @@ def _resolve_columns(frame: Any, columns: ColumnRoles) -> tuple[ColumnRoles, lis
                 _LOG.warning(
                     "column %s only numbers the rows but is used as a feature; leave "
                     "it out with features=[...]",
-                    validate.show(name),
+                    validate.safe_repr(name),
                 )
     else:
         names = [found(name, "features") for name in chosen]
     if not names or label in names:
         raise DataError(
             "features: must be columns other than the label, got "
-            f"{validate.show(names)}; name the inputs"
+            f"{validate.safe_repr(names)}; name the inputs"
         )
     one_hot = columns.one_hot
     if not isinstance(one_hot, bool):
@@ -219,9 +222,9 @@ def _select_complete_rows(
     absent = [name for name in needed if name not in frame.columns]
     if absent:
         raise DataError(
-            f"{place}: must have the column {validate.show(absent[0])}, got "
-            f"{validate.show(list(frame.columns))}; use the same column names in both "
-            "tables"
+            f"{place}: must have the column {validate.safe_repr(absent[0])}, got "
+            f"{validate.safe_repr(list(frame.columns))}; use the same column names in "
+            "both tables"
         )
     frame = frame[needed]
     empty = frame.isna()
@@ -230,8 +233,8 @@ def _select_complete_rows(
         row = int(np.argmax(rows))
         name = frame.columns[int(np.argmax(empty.iloc[row].to_numpy()))]
         raise DataError(
-            f"{_describe_row((place, frame), row)}: column {validate.show(name)} is "
-            f"empty (so are cells in {int(rows.sum())} rows); fill it, exclude the "
+            f"{_describe_row((place, frame), row)}: column {validate.safe_repr(name)} "
+            f"is empty (so are cells in {int(rows.sum())} rows); fill it, exclude the "
             "column with features=[...], or drop the rows with missing='drop'"
         )
     if rows.all():
@@ -244,7 +247,7 @@ def _select_complete_rows(
 def _describe_row(part: tuple[str, Any], row: int) -> str:
     """Describe a row for a message, using the table's index."""
     place, index = part[0], part[1].index
-    return f"{place}, {index.name or 'row'} {validate.show(index.tolist()[row])}"
+    return f"{place}, {index.name or 'row'} {validate.safe_repr(index.tolist()[row])}"
 
 
 def _one_hot_encode(
@@ -265,8 +268,8 @@ def _one_hot_encode(
     left = [name for name in texts if name not in chosen]
     if left:
         raise DataError(
-            f"the table: column {validate.show(left[0])} must hold numbers, got "
-            f"{validate.show(first[left[0]].iloc[0])}; encode it with "
+            f"the table: column {validate.safe_repr(left[0])} must hold numbers, got "
+            f"{validate.safe_repr(first[left[0]].iloc[0])}; encode it with "
             f"one_hot=[{left[0]!r}], or leave it out with features=[...]"
         )
     if not chosen:
@@ -284,7 +287,8 @@ def _one_hot_encode(
                 coded[place].append(hit.astype(float).rename(f"{name}={value}"))
     condition = Assumption(
         name="columns for texts",
-        value=f"one for each text in {', '.join(map(validate.clean, chosen))}",
+        value="one for each text in "
+        f"{', '.join(map(validate.strip_control_chars, chosen))}",
         source="assumed",
         note="assumed public: a category that occurs only in forgotten samples keeps "
         "its column",

@@ -89,7 +89,7 @@ def read_samples(
         found = _read_pair(place, *given)
     else:
         remedy = "give two arrays, or a PyTorch Dataset"
-        if is_table(given):
+        if is_dataframe_or_series(given):
             remedy = "give (table[features], table[label]), or use PeerData.from_table"
         raise DataError(
             f"{place}: must be a pair (inputs, labels), got "
@@ -128,7 +128,7 @@ def align_parts(
                 other = sorted(set(part.columns) ^ set(first.columns))
                 raise DataError(
                     f"{place}: must have the same columns as {places[0]}, got others: "
-                    f"{validate.show(other)}; choose the same features"
+                    f"{validate.safe_repr(other)}; choose the same features"
                 )
             order = [part.columns.index(name) for name in first.columns]
             part = replace(part, inputs=part.inputs[:, order], columns=first.columns)
@@ -150,7 +150,7 @@ def concat_parts(parts: list[RawSamples], labels: Sequence[Tensor]) -> TensorBat
     return TensorBatch(inputs, torch.cat(list(labels)))
 
 
-def is_table(given: object) -> bool:
+def is_dataframe_or_series(given: object) -> bool:
     """Return whether an object is a pandas or polars DataFrame or Series."""
     kind = type(given)
     return kind.__module__.split(".")[0] in ("pandas", "polars") and kind.__name__ in (
@@ -159,7 +159,7 @@ def is_table(given: object) -> bool:
     )
 
 
-def as_frame(given: Any) -> Any:
+def polars_to_pandas(given: Any) -> Any:
     """Convert a polars table to pandas; return anything else unchanged."""
     module = type(given).__module__.split(".")[0]
     return given.to_pandas() if module == "polars" else given
@@ -177,10 +177,10 @@ def frame_to_tensor(place: str, frame: Any) -> tuple[Tensor, tuple[str, ...]]:
             types.is_complex_dtype(kind)
         ):
             held = frame.iloc[:, at].dropna().tolist()
-            got = validate.show(held[0]) if held else f"type {kind}"
+            got = validate.safe_repr(held[0]) if held else f"type {kind}"
             raise DataError(
-                f"{place}: column {validate.show(name)} must hold numbers, got {got}; "
-                "leave it out, or one-hot encode it with pandas.get_dummies"
+                f"{place}: column {validate.safe_repr(name)} must hold numbers, got "
+                f"{got}; leave it out, or one-hot encode it with pandas.get_dummies"
             )
     narrow = len(frame.dtypes) and all(str(kind) == "float32" for kind in frame.dtypes)
     kind = np.float32 if narrow else np.float64
@@ -195,8 +195,8 @@ def as_labels(place: str, given: Any) -> Labels:
     """
     if isinstance(given, Tensor):
         return _squeeze_column(given.detach().cpu())
-    if is_table(given):
-        given = as_frame(given).to_numpy()
+    if is_dataframe_or_series(given):
+        given = polars_to_pandas(given).to_numpy()
     mixed = isinstance(given, list | tuple) and any(isinstance(y, str) for y in given)
     array = np.asarray(given, dtype=np.object_ if mixed else None)
     if array.ndim == 2 and array.shape[1] == 1:
@@ -226,7 +226,7 @@ def _convert_object_labels(place: str, array: NDArray[Any]) -> Labels:
             raise DataError(
                 f"{place}, sample {row}: label must be a "
                 f"{'string' if texts else 'number'} like those before, got "
-                f"{validate.show(value)}; use one type for all labels"
+                f"{validate.safe_repr(value)}; use one type for all labels"
             )
     return (
         np.array(values, dtype=np.object_) if texts else _from_numpy(np.array(values))
@@ -235,12 +235,12 @@ def _convert_object_labels(place: str, array: NDArray[Any]) -> Labels:
 
 def _read_pair(place: str, x: Any, y: Any) -> RawSamples:
     """Read an ``(inputs, labels)`` pair of arrays, lists or tables."""
-    if is_table(x) and is_table(y):
-        _check_index(place, as_frame(x), as_frame(y))
+    if is_dataframe_or_series(x) and is_dataframe_or_series(y):
+        _reject_permuted_index(place, polars_to_pandas(x), polars_to_pandas(y))
     columns = None
     try:
-        if is_table(x):
-            frame = as_frame(x)
+        if is_dataframe_or_series(x):
+            frame = polars_to_pandas(x)
             frame = frame.to_frame() if frame.ndim == 1 else frame
             inputs, columns = frame_to_tensor(place, frame)
         else:
@@ -252,12 +252,12 @@ def _read_pair(place: str, x: Any, y: Any) -> RawSamples:
         raise DataError(
             f"{place}: inputs and labels must be arrays of numbers, got "
             f"{_describe_briefly(x)} and {_describe_briefly(y)}; "
-            f"{validate.clean(str(error))[:200]}"
+            f"{validate.strip_control_chars(str(error))[:200]}"
         ) from error
     return RawSamples(inputs=inputs, labels=labels, columns=columns)
 
 
-def _check_index(place: str, x: Any, y: Any) -> None:
+def _reject_permuted_index(place: str, x: Any, y: Any) -> None:
     """Reject inputs and labels whose indexes are permutations of each other."""
     one, other = x.index, y.index
     if len(one) == len(other) and not one.equals(other) and one.is_unique:
@@ -265,8 +265,8 @@ def _check_index(place: str, x: Any, y: Any) -> None:
         if same:
             raise DataError(
                 f"{place}: rows of inputs and labels must be in one order, got the "
-                f"index {validate.show(one[:3].tolist())}... and "
-                f"{validate.show(other[:3].tolist())}...; give labels.loc[inputs."
+                f"index {validate.safe_repr(one[:3].tolist())}... and "
+                f"{validate.safe_repr(other[:3].tolist())}...; give labels.loc[inputs."
                 "index], or drop the index with reset_index(drop=True)"
             )
 
@@ -363,9 +363,9 @@ def _is_list_of_pairs(given: Any) -> bool:
 def _describe_briefly(value: object) -> str:
     """Describe a value briefly, using the shape of an array instead of its content."""
     shape = getattr(value, "shape", None)
-    if is_table(value) or isinstance(shape, tuple):
-        return f"a {type(value).__name__} of shape {validate.show(shape)}"
-    return validate.show(value)
+    if is_dataframe_or_series(value) or isinstance(shape, tuple):
+        return f"a {type(value).__name__} of shape {validate.safe_repr(shape)}"
+    return validate.safe_repr(value)
 
 
 def _check_free_memory(place: str, rows: int, nbytes: int) -> None:
@@ -427,7 +427,7 @@ def _read_torch_dataset(place: str, given: Any, coming: int = 0) -> RawSamples:
         if together is not None:
             return RawSamples(inputs=together[0], labels=together[1], classes=names)
     inputs, labels = _read_items(place, given, count, coming)
-    _warn_if_random(place, given, inputs)
+    _warn_if_random_transform(place, given, inputs)
     return RawSamples(inputs=inputs, labels=as_labels(place, labels), classes=names)
 
 
@@ -488,7 +488,7 @@ def _split_item(place: str, item: Any) -> Item:
         f"{len(item)} parts" if isinstance(item, tuple | list) else type(item).__name__
     )
     if isinstance(item, dict):
-        got = f"a dict with {validate.show(list(item))}"
+        got = f"a dict with {validate.safe_repr(list(item))}"
     raise DataError(
         f"{place}: items must be pairs (input, label), got {got}; wrap the dataset in "
         "one that returns such pairs (combine several inputs with joined, for "
@@ -535,7 +535,7 @@ def _convert_first_input(place: str, array: NDArray[Any]) -> NDArray[Any]:
     if array.dtype.kind not in "fiub":
         raise DataError(
             f"{place}, sample 0: input must be numbers or an image, got "
-            f"{validate.show(array.tolist())}; add a transform that makes a tensor"
+            f"{validate.safe_repr(array.tolist())}; add a transform that makes a tensor"
         )
     if array.ndim < 2 and array.dtype.kind != "f":  # features, not pixels
         array = array.astype(np.float32)
@@ -569,7 +569,8 @@ def _read_with_collate(
     if len(shapes) > 1 or sum(map(len, inputs)) != len(given):
         raise DataError(
             f"{place}: the loader's collate_fn must give one row per item and one "
-            f"shape, got {validate.show(sorted(shapes))}; pad all rows to one length"
+            f"shape, got {validate.safe_repr(sorted(shapes))}; pad all rows to one "
+            "length"
         )
     return RawSamples(inputs=torch.cat(inputs), labels=as_labels(place, labels))
 
@@ -579,7 +580,7 @@ def _iter_chunks(given: Any) -> Iterator[list[Any]]:
         yield [given[row] for row in range(begin, min(begin + _CHUNK, len(given)))]
 
 
-def _warn_if_random(place: str, given: Any, inputs: Tensor) -> None:
+def _warn_if_random_transform(place: str, given: Any, inputs: Tensor) -> None:
     """Warn if reading a few samples again reveals a random transform."""
     kept = inputs.numpy()
     for row in np.unique(np.linspace(0, len(kept) - 1, _PROBES, dtype=int)).tolist():

@@ -72,7 +72,7 @@ def table(
         test_share=test_share,
         feature_bound=feature_bound,
         name="table",
-        source=f"the file {validate.clean(Path(file).name)}",
+        source=f"the file {validate.strip_control_chars(Path(file).name)}",
     )
 
 
@@ -136,9 +136,9 @@ def read_table(
     if kind in (".parquet", ".pq"):
         return _read_parquet(path)
     raise UnsupportedFormatError(
-        f"{validate.clean(str(path))}: must be a CSV or Parquet table, got "
-        f"{validate.show(kind)}; save it as CSV (UTF-8), or read it with pandas and "
-        "give the table to PeerData.from_table"
+        f"{validate.strip_control_chars(str(path))}: must be a CSV or Parquet table, "
+        f"got {validate.safe_repr(kind)}; save it as CSV (UTF-8), or read it with "
+        "pandas and give the table to PeerData.from_table"
     )
 
 
@@ -146,7 +146,7 @@ def _read_parquet(path: Path) -> Any:
     """Read a Parquet file into a DataFrame after checking its size."""
     import pyarrow.parquet as pq
 
-    where = validate.clean(str(path))
+    where = validate.strip_control_chars(str(path))
     if not path.is_file():
         raise InputFileError(f"{where}: no such file")
     try:
@@ -158,7 +158,8 @@ def _read_parquet(path: Path) -> Any:
     except Exception as error:  # pyarrow raises many types on damaged files
         raise InputFileError(
             f"{where}: must be an undamaged Parquet file, got {type(error).__name__}: "
-            f"{validate.clean(str(error))[:200]}; replace it with a fresh copy"
+            f"{validate.strip_control_chars(str(error))[:200]}; replace it with a "
+            "fresh copy"
         ) from error
     raise InputTooLargeError(
         f"{where}: holds {size / 2**20:.4g} MB; limit "

@@ -40,6 +40,6 @@ def earliest_date(dates: Iterable[object], argument: str) -> date:
         except ValueError:
             raise DataError(
                 f"{argument}: must be dates such as 2025-03-31, got "
-                f"{validate.show(each)} in row {row}; use the format YYYY-MM-DD"
+                f"{validate.safe_repr(each)} in row {row}; use the format YYYY-MM-DD"
             ) from None
     return min(days)

@@ -19,14 +19,14 @@ from dfl_unlearn.engine.events.event_queue import (
     unpack_in_flight_models,
 )
 from dfl_unlearn.engine.events.local_steps import TurnChunk, TurnExecutor
-from dfl_unlearn.engine.events.round_program import RoundProgram, Row
+from dfl_unlearn.engine.events.round_schedule import RoundProgram, Row
 from dfl_unlearn.engine.events.scheduler import EventPlanner
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.record.training_record import TrainingRecord
-from dfl_unlearn.engine.rounds.chunks import torch_optimizer_slots
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.least_squares import ClosedFormBackend, is_closed_form
-from dfl_unlearn.engine.rounds.recorder import Recorder, check_finite
+from dfl_unlearn.engine.rounds.peer_chunks import torch_optimizer_slots
+from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
@@ -127,7 +127,7 @@ class EventBackend:
         params = np.array([rows[row] for row in chunk.rows])
         slots = self._optimizer
         state = {name: torch.from_numpy(slots[name][chunk.peers]) for name in slots}
-        told = self._work.turn(t, chunk, torch.from_numpy(params), state)
+        told = self._work.run_local_steps(t, chunk, torch.from_numpy(params), state)
         for row, trained in zip(chunk.rows, params, strict=True):
             rows[row][:] = trained
         for name, slot in slots.items():

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.engine.events.round_program import Row
+from dfl_unlearn.engine.events.round_schedule import Row
 from dfl_unlearn.engine.trainers.asynchronous.interface import Event, ModelHandle
 
 PEERS = "events.peers"
@@ -89,7 +89,7 @@ class EventQueue:
             return heapq.heappop(self.entries)
         return None
 
-    def close_round(self) -> list[int]:
+    def renumber_queued_models(self) -> list[int]:
         """Renumber the models held by entries and return their previous rows."""
         self.entries.sort()
         held = dict.fromkeys(entry.event.model for entry in self.entries)

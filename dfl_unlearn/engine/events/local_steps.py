@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.engine.events.round_program import LocalTurn
+from dfl_unlearn.engine.events.round_schedule import LocalTurn
 from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan
 from dfl_unlearn.engine.kernels.interface import Figures, mark_empty_batches
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
@@ -43,9 +43,11 @@ class TurnBatches(BatchPlan):
 
     turns: Index
 
-    def several(self, peers: Index, first: Index, counts: Index) -> Iterator[Batch]:
+    def iter_step_batches(
+        self, peers: Index, first: Index, counts: Index
+    ) -> Iterator[Batch]:
         """Yield the batches of the peers' turns; ``first`` is ignored."""
-        return super().several(peers, self.turns * counts, counts)
+        return super().iter_step_batches(peers, self.turns * counts, counts)
 
     def _shuffle(self, peers: Index, epochs: Index) -> None:
         sizes = self._sizes[peers]
@@ -87,16 +89,18 @@ class TurnExecutor(LocalWork):
     def batches(self, chunk: TurnChunk) -> Iterator[Batch]:
         """Yield a chunk's batches; later ones may cover only its first peers."""
         self._batches.turns = chunk.turns
-        return self._batches.several(chunk.peers, chunk.turns, self.steps[chunk.peers])
+        return self._batches.iter_step_batches(
+            chunk.peers, chunk.turns, self.steps[chunk.peers]
+        )
 
-    def masks(self, t: int, peers: Index) -> list[torch.Generator]:
+    def dropout_generators(self, t: int, peers: Index) -> list[torch.Generator]:
         """Return the dropout generators of the current turns."""
         return [
             self._rng.torch("dropout", who=int(peer), round=int(turn))
             for peer, turn in zip(peers, self._batches.turns, strict=True)
         ]
 
-    def turn(
+    def run_local_steps(
         self, t: int, chunk: TurnChunk, params: Tensor, state: Mapping[str, Tensor]
     ) -> tuple[Figures, Figures]:
         """Run a chunk's steps in place at the learning rate of round t.
@@ -106,11 +110,13 @@ class TurnExecutor(LocalWork):
         """
         self._batches.turns = chunk.turns
         if chunk.ages.size:
-            masks = self.masks(t, chunk.peers) if self.model.random else None
+            masks = (
+                self.dropout_generators(t, chunk.peers) if self.model.random else None
+            )
             with per_peer_dropout(masks) if masks else nullcontext():
                 return self._age_scaled_steps(t, chunk, params)
         if self.config.local.optimizer != "sgd":
-            return self.optimized_round(t, chunk.peers, params, state)
+            return self.torch_optimizer_round(t, chunk.peers, params, state)
         return self.round(t, chunk.peers, params, state.get("momentum"))
 
     def _age_scaled_steps(

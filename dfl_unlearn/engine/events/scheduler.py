@@ -22,7 +22,7 @@ from torch import Tensor
 from dfl_unlearn.engine.events.checks import check_event_topology
 from dfl_unlearn.engine.events.edge_state import RoundEdges
 from dfl_unlearn.engine.events.event_queue import EventQueue, QueuedEvent
-from dfl_unlearn.engine.events.round_program import Blend, LocalTurn, RoundProgram
+from dfl_unlearn.engine.events.round_schedule import Blend, LocalTurn, RoundProgram
 from dfl_unlearn.engine.failures.fault_models import Straggler
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.failures.realization import FaultRealization, RoundFaults
@@ -76,7 +76,7 @@ class RoundPlan:
     messages: list[SentMessage]
     faults: dict[str, int]
 
-    def turns(self, n: int) -> NDArray[np.int64]:
+    def count_turns_per_peer(self, n: int) -> NDArray[np.int64]:
         """Return how many times each of n peers runs its local steps."""
         peers = [work.peer for stage in self.program.stages for work in stage.works]
         return np.bincount(np.array(peers, dtype=np.int64), minlength=n)
@@ -140,7 +140,7 @@ class EventPlanner:
             for peer, kept in self._checkpoints().items():
                 if self.up[peer]:
                     self.copy(self.models[peer], kept)
-        self._program.carried = agenda.close_round()
+        self._program.carried = agenda.renumber_queued_models()
         return RoundPlan(
             program=self._program, messages=self._sent, faults=dict(+self._counts)
         )
@@ -245,7 +245,8 @@ class EventPlanner:
                 "wake later"
             )
         self.agenda.add(
-            self._now + periods, Event(peer, peer, model=self._snapshot_if_local(model))
+            self._now + periods,
+            Event(peer, peer, model=self._copy_if_peer_model(model)),
         )
 
     def send(
@@ -258,7 +259,7 @@ class EventPlanner:
     ) -> None:
         """Send a message."""
         target, source, tag, part, model = message
-        self._check_link(source, target)
+        self._require_edge(source, target)
         nbytes = HEADER_BYTES
         if model is not None:
             columns = self._columns[WHOLE if whole else part]
@@ -270,7 +271,7 @@ class EventPlanner:
             due = (
                 leaves + self.timing.transit_time(source, target, nbytes) + later + late
             )
-            event = Event(target, source, tag, part, self._snapshot_if_local(model))
+            event = Event(target, source, tag, part, self._copy_if_peer_model(model))
             self.agenda.add(due, event, insists=insist)
         elif insist:
             self._return_to_sender(message)
@@ -292,14 +293,14 @@ class EventPlanner:
 
     def _send_immediately(self, source: int, target: int) -> bool:
         """Send a model that is useless if delayed; return whether it came in time."""
-        self._check_link(source, target)
+        self._require_edge(source, target)
         late = self._links.delay(source, target, self._counts)
         due = math.inf if late is None else self._now + late
         self._counts["dropped"] += bool(late)
         self._log_message(Event(target, source), due, self.timing.whole)
         return late == 0
 
-    def _check_link(self, source: int, target: int) -> None:
+    def _require_edge(self, source: int, target: int) -> None:
         """Reject a message without an edge; a scheduled edge outlasts its round."""
         topology = self._links.topology
         fixed = topology is self._setup.schedule
@@ -309,7 +310,7 @@ class EventPlanner:
                 f"peer {target}; choose among network.neighbours({source})"
             )
 
-    def _snapshot_if_local(self, model: ModelHandle | None) -> ModelHandle | None:
+    def _copy_if_peer_model(self, model: ModelHandle | None) -> ModelHandle | None:
         own = model is not None and model.row < len(self.models)
         return self.copy(model) if model and own else model
 

@@ -48,8 +48,8 @@ class ByzantineAttack:
         if not self.peers or len(set(self.peers)) != len(self.peers):
             raise InvalidArgumentError(
                 "peers: must name one peer or more, each once, got "
-                f"{validate.show(self.peers)}; omit this fault model if no peer is "
-                "Byzantine"
+                f"{validate.safe_repr(self.peers)}; omit this fault model if no peer "
+                "is Byzantine"
             )
 
     def peers_named(self) -> tuple[int, ...]:

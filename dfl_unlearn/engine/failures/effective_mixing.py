@@ -107,7 +107,7 @@ class EffectiveMixing:
     entries: dict[int, Floats]
     mass: Floats | None
 
-    def total(self, arcs: Arcs) -> csr_array:
+    def summed_over_staleness(self, arcs: Arcs) -> csr_array:
         """Return the weights summed over staleness, without zeros, ``(N, N)``."""
         data = np.sum(list(self.entries.values()), axis=0)
         base = arcs.pattern
@@ -149,7 +149,7 @@ def check_weight_policy(arcs: Arcs, policy: WeightPolicy) -> None:
         )
 
 
-def missing_arcs(arcs: Arcs, age: Index, policy: WeightPolicy) -> Bools:
+def undelivered_arc_mask(arcs: Arcs, age: Index, policy: WeightPolicy) -> Bools:
     """Return a mask of the arcs that deliver nothing, shape ``(E,)``.
 
     ``age`` is the staleness of each arc's model, or -1 for none, shape ``(E,)``.
@@ -181,7 +181,7 @@ def effective_mixing(
             their rows are then those of the identity, applied to the restored model.
         mass: Push-sum mass before the round, or None.
     """
-    missing = missing_arcs(arcs, age, policy)
+    missing = undelivered_arc_mask(arcs, age, policy)
     weight = np.where(missing, 0.0, arcs.weight)
     kept_by = arcs.source if policy == "push_sum" else arcs.target
     n = arcs.topology.n

@@ -97,7 +97,7 @@ class ScheduledChurn:
             if len(event) != 3:
                 raise InvalidArgumentError(
                     f"events.{k}: must be (round, peer, event), got "
-                    f"{validate.show(event)}"
+                    f"{validate.safe_repr(event)}"
                 )
             when: dict[str, Any] = {f"events.{k}.0": event[0]}
             whose: dict[str, Any] = {f"events.{k}.1": event[1]}
@@ -254,7 +254,7 @@ class NetworkSplit:
         if not self.peers or len(set(self.peers)) != len(self.peers):
             raise InvalidArgumentError(
                 f"peers: must name each peer of one side once, got "
-                f"{validate.show(self.peers)}"
+                f"{validate.safe_repr(self.peers)}"
             )
 
     def peers_named(self) -> tuple[int, ...]:

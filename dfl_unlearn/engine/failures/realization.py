@@ -26,7 +26,7 @@ from dfl_unlearn.engine.failures.effective_mixing import (
     EffectiveMixing,
     check_weight_policy,
     effective_mixing,
-    missing_arcs,
+    undelivered_arc_mask,
 )
 from dfl_unlearn.engine.failures.plan import (
     Duplicate,
@@ -131,7 +131,7 @@ class RoundFaults:
         row and column sums are one to 1e-10.
         """
         arcs, mixing = self.draws.arcs(self.round), self.mixing
-        weights = mixing.total(arcs)
+        weights = mixing.summed_over_staleness(arcs)
         base = arcs.topology
         off = coo_array(weights)
         graph = (
@@ -168,7 +168,7 @@ class RoundFaults:
         whole = draws.whole(self.round, *pair)
         lost = draws.lost(self.round, *pair)
         arrives = sent & whole & ~lost
-        gone = sent & missing_arcs(arcs, self.ages, draws.plan.weight_policy)
+        gone = sent & undelivered_arc_mask(arcs, self.ages, draws.plan.weight_policy)
         found = {
             "down": int((~self.up & ~self.left).sum()),
             "left": int(self.left.sum()),
@@ -239,7 +239,7 @@ class FaultRealization:
         self.plan, self.schedule, self.n = plan, schedule, schedule.n
         self.since = since
         self._rng = rng
-        self._numbered = _models_by_type(plan)
+        self._numbered = _fault_models_by_type(plan)
         self._arcs: Arcs | None = None
         self._marks: dict[int, _ChainState] = {}
         self._last: tuple[int, _ChainState] | None = None
@@ -267,7 +267,7 @@ class FaultRealization:
             return self._recent[t]
         begin, memory = self._replay_start(t)
         for r in range(begin, t + 1):
-            found, memory = self._advance(r, memory)
+            found, memory = self._draw_round_faults(r, memory)
             self._cache_round(r, memory, found)
         return self._recent[t]
 
@@ -302,7 +302,9 @@ class FaultRealization:
         while len(self._recent) > self.plan.oldest + _RECENT:
             self._recent.popitem(last=False)
 
-    def _advance(self, r: int, before: _ChainState) -> tuple[RoundFaults, _ChainState]:
+    def _draw_round_faults(
+        self, r: int, before: _ChainState
+    ) -> tuple[RoundFaults, _ChainState]:
         markov = self._step_markov_churn(r, before.markov)
         status, waits = before.status, before.waits
         if r in self._events:
@@ -320,7 +322,7 @@ class FaultRealization:
             up=there,
             left=status == _LEFT,
             crashed=crashed,
-            works=there & ~crashed & self._finishing_peers(r),
+            works=there & ~crashed & self._peers_not_mid_work(r),
             mass=before.mass,
             draws=self,
         )
@@ -359,7 +361,7 @@ class FaultRealization:
         reached[arcs.target[some & (arcs.weight > 0)]] = True
         return reached
 
-    def _finishing_peers(self, r: int) -> Bools:
+    def _peers_not_mid_work(self, r: int) -> Bools:
         """Return which peers are not in the middle of slow work, shape ``(N,)``."""
         done = np.ones(self.n, dtype=np.bool_)
         for model, slow in self._slow:
@@ -480,7 +482,7 @@ class FaultRealization:
         return age
 
 
-def _models_by_type(plan: FaultPlan) -> dict[type, list[tuple[int, object]]]:
+def _fault_models_by_type(plan: FaultPlan) -> dict[type, list[tuple[int, object]]]:
     """Group fault models by type, with the index that names their RNG keys."""
     found: dict[type, list[tuple[int, object]]] = {}
     for model in plan.models:

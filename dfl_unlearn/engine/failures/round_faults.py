@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.engine.failures.byzantine import MessageAttack, MessageAttacker
-from dfl_unlearn.engine.failures.effective_mixing import missing_arcs
+from dfl_unlearn.engine.failures.effective_mixing import undelivered_arc_mask
 from dfl_unlearn.engine.failures.realization import FaultRealization
 from dfl_unlearn.engine.record.round_weights import RoundWeights
 from dfl_unlearn.engine.trainers.interface import mixing_schedule, optional_method
@@ -105,7 +105,7 @@ class TrainingFaults:
             forgers,
         )
 
-    def pattern(self, t: int) -> sp.csr_array:
+    def sparsity_pattern(self, t: int) -> sp.csr_array:
         """Return a sparsity pattern that covers every possible weight of round t.
 
         The same object is returned as long as the topology is unchanged.
@@ -114,7 +114,7 @@ class TrainingFaults:
 
     def cut(self, t: int, shards: Sequence[Index]) -> list[ShardFaults]:
         """Return the faults of round t for each shard."""
-        now, pattern = self.draws.at(t + self._ahead), self.pattern(t)
+        now, pattern = self.draws.at(t + self._ahead), self.sparsity_pattern(t)
         # After running out of memory, the same topology is split into fewer shards.
         known = self._cuts
         if known is None or known[0] is not pattern or len(known[1]) != len(shards):
@@ -138,13 +138,13 @@ class TrainingFaults:
         """Return the mask of peers that work in round t, shape ``(N,)``."""
         return self.draws.at(t + self._ahead).works
 
-    def crashed(self, t: int) -> Bools:
+    def restarting_peers(self, t: int) -> Bools:
         """Return the mask of peers that restart in round t, shape ``(N,)``."""
         return self.draws.at(t + self._ahead).crashed
 
     def weights(self, t: int) -> RoundWeights:
         """Return the mixing weights of round t."""
-        now, pattern = self.draws.at(t + self._ahead), self.pattern(t)
+        now, pattern = self.draws.at(t + self._ahead), self.sparsity_pattern(t)
         return RoundWeights(
             by_age=tuple(
                 sp.csr_array(
@@ -161,7 +161,7 @@ class TrainingFaults:
         found = now.counts()
         arcs = self.draws.arcs(now.round)
         if self._forgers:
-            taken = ~missing_arcs(arcs, now.ages, self.draws.plan.weight_policy)
+            taken = ~undelivered_arc_mask(arcs, now.ages, self.draws.plan.weight_policy)
             if forged := int(np.isin(arcs.source[taken], list(self._forgers)).sum()):
                 found["forged"] = forged
         if not now.mixing.keeps_mean(arcs):
@@ -175,7 +175,7 @@ def replica_shard_faults(each: Sequence[TrainingFaults], t: int) -> ShardFaults:
     ``each`` holds one realization per replica. Row ``i R + r`` is peer i of replica r,
     and the entries follow the pattern ``kron(pattern, identity of R)``.
     """
-    pointers = each[0].pattern(t).indptr.astype(np.int64)
+    pointers = each[0].sparsity_pattern(t).indptr.astype(np.int64)
     lengths, r = np.diff(pointers), len(each)
     row = np.repeat(np.arange(len(lengths)), lengths)
     # Row i R + k of the product has the entries of row i, for every k.
@@ -246,7 +246,7 @@ def mixing_pattern(
 
     The same object is returned as long as the topology is unchanged.
     """
-    return schedule.at(t).weights if faults is None else faults.pattern(t)
+    return schedule.at(t).weights if faults is None else faults.sparsity_pattern(t)
 
 
 def stale_slot_names(config: "SimulationConfig") -> tuple[str, ...]:
@@ -263,7 +263,9 @@ def stale_slot_name(name: str, age: int) -> str:
     return f"past{age}.{name}"
 
 
-def check_network(config: "SimulationConfig", topology: Topology) -> None:
+def check_topology_compatibility(
+    config: "SimulationConfig", topology: Topology
+) -> None:
     """Reject a trainer or fault plan that is incompatible with the topology."""
     if own := optional_method(config.trainer, "check_network"):
         own(topology)

@@ -53,7 +53,7 @@ class _EpochBatches:
     def __getitem__(self, peers: slice) -> "_EpochBatches":
         return _EpochBatches(self.index[peers], self.weights[peers], self.length[peers])
 
-    def some(self, first: int, count: int) -> "_EpochBatches":
+    def slice_steps(self, first: int, count: int) -> "_EpochBatches":
         """Return ``count`` steps starting at ``first``."""
         size = self.index.shape[1] // self.length.shape[1]
         slots = slice(first * size, (first + count) * size)
@@ -68,17 +68,17 @@ class Batches(Protocol):
         """Return one batch for each of the given peers; see ``BatchPlan.batch``."""
         ...
 
-    def several(
+    def iter_step_batches(
         self,
         peers: NDArray[np.int64],
         first: NDArray[np.int64],
         counts: NDArray[np.int64],
     ) -> Iterator[Batch]:
-        """Yield the batches of several steps; see ``BatchPlan.several``."""
+        """Yield the batches of several steps; see ``BatchPlan.iter_step_batches``."""
         ...
 
-    def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
-        """Return Poisson-subsampled batches; see ``BatchPlan.poisson``."""
+    def poisson_batches(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
+        """Return Poisson-subsampled batches; see ``BatchPlan.poisson_batches``."""
         ...
 
 
@@ -88,7 +88,7 @@ def iter_batches(
     first: NDArray[np.int64],
     counts: NDArray[np.int64],
 ) -> Iterator[Batch]:
-    """Yield the batches of ``several`` with one ``batch`` call per step."""
+    """Yield the batches of ``iter_step_batches`` with one ``batch`` call per step."""
     for s in range(int(counts.max())):
         k = int((counts > s).sum())
         yield plan.batch(peers[:k], first[:k] + s)
@@ -181,7 +181,7 @@ class BatchPlan:
         count = (filled & self._counted[index]).sum(axis=1, keepdims=True)
         return Batch(index, (filled & self._keep[index]) / np.maximum(count, 1))
 
-    def several(
+    def iter_step_batches(
         self,
         peers: NDArray[np.int64],
         first: NDArray[np.int64],
@@ -241,7 +241,7 @@ class BatchPlan:
                 many = np.arange(len(self._sizes))
                 starts = np.full(len(many), epoch * batches)
                 self._whole = epoch, self._gather_batches(many, starts, batches)
-            found = self._whole[1].some(position, most)
+            found = self._whole[1].slice_steps(position, most)
         elif not begin or found is None or len(found.index) < k:
             end = begin + _AHEAD // (k * most * self._slots) * k
             many = np.arange(begin, min(end, len(self._sizes)))
@@ -271,7 +271,7 @@ class BatchPlan:
         weights = filled / np.repeat(np.maximum(count, 1), size, axis=1)
         return _EpochBatches(index, weights, length)
 
-    def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
+    def poisson_batches(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
         """Return the Poisson-subsampled batches of round t; any of them may be empty.
 
         ``peers`` are consecutive peers of one unit, shape ``(k,)``. Each sample's

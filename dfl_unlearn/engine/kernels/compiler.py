@@ -16,7 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from dfl_unlearn._core.files.temporary import executable_folders
+from dfl_unlearn._core.files.temporary import folders_for_executables
 from dfl_unlearn.data.formats.data_directory import cache_folder
 from dfl_unlearn.errors import DependencyError
 
@@ -89,7 +89,7 @@ def load_library(dtype: str) -> ctypes.CDLL:
         command = [*_compiler_command(), *_flags(dtype)]
         kept = cache_folder() / "kernels" / _cache_key(command)
         content = _read_cached_library(kept)
-    for place in executable_folders():
+    for place in folders_for_executables():
         try:
             with tempfile.TemporaryDirectory(
                 prefix="dfl-", dir=place, ignore_cleanup_errors=True

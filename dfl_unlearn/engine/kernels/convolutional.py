@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
-from dfl_unlearn.engine.kernels.stacked import losses_and_delta
+from dfl_unlearn.engine.kernels.stacked import losses_and_output_gradients
 from dfl_unlearn.models.sequential.convolutions import ConvLayer, ConvStack
 
 Floats = NDArray[np.floating]
@@ -133,7 +133,7 @@ class ConvolutionGradient:
             if layer.bias is not None:
                 z += layer.bias.view(row).numpy()
             acts.append(np.maximum(z, 0, out=z) if layer.activation == "relu" else z)
-        loss, deltas = losses_and_delta(
+        loss, deltas = losses_and_output_gradients(
             self._stack.head.loss, acts.pop()[None], y[None], w[None]
         )
         delta = deltas[0]

@@ -61,7 +61,7 @@ class GhostGradient:
         self._norms_of_linear = formulas.linear.compute_linear_norm_sample
         self._model, self._clip_norm = model, clip_norm
         plain = _standard_layers(model)
-        self._zeros = _find_covered_layers(model, plain, x, y)
+        self._zeros = _covered_layer_zero_outputs(model, plain, x, y)
         self.layers = {prefix: plain[prefix] for prefix in self._zeros}
         covered = {
             name
@@ -126,7 +126,7 @@ class GhostGradient:
             read.append((prefix, given[0][0].detach()))
             return output + added[prefix]
 
-        with _forward_hooks(self.layers, see):
+        with _intercept_layer_outputs(self.layers, see):
             loss = self._model.named_losses(named | others, x[None], y[None])[0]
         if sorted(prefix for prefix, _ in read) != sorted(self.layers):
             raise UnsupportedModelError(
@@ -159,7 +159,7 @@ def _parameters(prefix: str, layer: nn.Module) -> Named:
 
 
 @torch.enable_grad()
-def _find_covered_layers(
+def _covered_layer_zero_outputs(
     model: FlatModel, layers: Mapping[str, nn.Module], x: Tensor, y: Tensor
 ) -> Named:
     """Return zeros shaped like one sample's output for each covered layer.
@@ -182,7 +182,10 @@ def _find_covered_layers(
         name: x.new_zeros(segment.shape, requires_grad=True)
         for name, segment in model.segments.items()
     }
-    with _forward_hooks(layers, see), dropout_enabled(RngTree(0).torch("dropout")):
+    with (
+        _intercept_layer_outputs(layers, see),
+        dropout_enabled(RngTree(0).torch("dropout")),
+    ):
         ends.append(model.named_losses(named, x, y).sum())
     paths = torch.autograd.grad(
         torch.stack(ends).sum(), list(named.values()), allow_unused=True
@@ -198,7 +201,7 @@ def _find_covered_layers(
 
 
 @contextmanager
-def _forward_hooks(
+def _intercept_layer_outputs(
     layers: Mapping[str, nn.Module],
     see: Callable[[str, tuple[Tensor, ...], Tensor], Tensor],
 ) -> Iterator[None]:

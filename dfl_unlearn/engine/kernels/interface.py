@@ -179,7 +179,7 @@ class SgdCoefficients(NamedTuple):
             momentum=momentum,
         )
 
-    def one(self, i: int) -> "SgdCoefficients":
+    def for_peer(self, i: int) -> "SgdCoefficients":
         """Return the coefficients of peer i, shape ``(1,)`` each."""
         return SgdCoefficients._make(
             None if column is None else column[i] for column in self

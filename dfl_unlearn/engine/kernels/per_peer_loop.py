@@ -89,7 +89,7 @@ class LoopedKernel(Kernel):
         descent = SgdCoefficients.of(self._rule, rates, scale, params)
         gradient = torch.empty_like(params[0])
         for i, row in enumerate(params):
-            own, norm = descent.one(i), norms[i]
+            own, norm = descent.for_peer(i), norms[i]
             moved = None if velocity is None else velocity[i]
             for s, (rows, labels, shares) in enumerate(held):
                 if i >= len(rows):

@@ -30,7 +30,7 @@ from dfl_unlearn.engine.kernels.loops.recurrent import lstm_layers
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.layer_tracer import is_stateless, trace_program
-from dfl_unlearn.models.sequential.layer_program import LayerKind, LayerProgram
+from dfl_unlearn.models.sequential.layer_list import LayerKind, LayerProgram
 
 _log = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ def select_kernel(
     """
     name = resolve_kernel(model, config)
     if name == "compiled":
-        require_program(model, data.store.inputs)
+        require_compiled_program(model, data.store.inputs)
     if name in IN_C:
         load_library(config.dtype)
     if name in ("attention", "channels-last") or (name == "vmap" and model.random):
@@ -96,7 +96,9 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
     if name == "ghost" or (name == "auto" and not unfit and benefits_from_ghost(model)):
         return "ghost"
     if name == "compiled" and config.device == "cpu":
-        return name  # support depends on the input shape: see ``require_program``
+        return (
+            name  # support depends on the input shape: see ``require_compiled_program``
+        )
     if name == "attention" and config.device == "cpu":
         return name  # only a call reveals attention: see ``select_kernel``
     if name in LOOPS and config.device == "cpu":
@@ -156,13 +158,13 @@ def _ghost_unsupported_reason(model: FlatModel, config: SimulationConfig) -> str
     return "" if type(model) is FlatModel else f"for a {type(model).__name__}"
 
 
-def require_program(model: FlatModel, inputs: Tensor) -> LayerProgram:
+def require_compiled_program(model: FlatModel, inputs: Tensor) -> LayerProgram:
     """Return the compiled kernel's program, or raise naming the unsupported part."""
     program = trace_program(model, tuple(inputs.shape[1:]))
     if isinstance(program, str):
         raise UnsupportedModelError(
-            f"kernel: must be another one for a model with {validate.clean(program)}, "
-            "got 'compiled'; use auto"
+            "kernel: must be another one for a model with "
+            f"{validate.strip_control_chars(program)}, got 'compiled'; use auto"
         )
     return program
 
@@ -189,7 +191,7 @@ def _find_faster_kernel(
         and (large or total * program.products >= _PRODUCTS)
         and _vectorizes_well(program, config, 0 if stacked else _OF_A_CALL / rows.max())
         and data.n >= config.threads
-        and _has_fast_library(config)
+        and _has_avx_c_library(config)
     ):
         return "compiled"
     if not large or usual != "loop":
@@ -203,7 +205,7 @@ def _find_faster_kernel(
     )
 
 
-def _has_fast_library(config: SimulationConfig) -> bool:
+def _has_avx_c_library(config: SimulationConfig) -> bool:
     wide = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
     return wide and is_library_available(config.dtype)
 
@@ -222,7 +224,7 @@ def _find_faster_loop_kernel(
     }
     for name in filter(worth_a_trial.get, LOOPS):
         if _passes_trial(name, data, model) and (
-            name not in IN_C or _has_fast_library(config)
+            name not in IN_C or _has_avx_c_library(config)
         ):
             return name
     return ""
@@ -270,7 +272,7 @@ def _benefits_from_vmap(
         or config.clip_norm is not None
         or min(data.n, config.block_peers) < _TOGETHER
         or hasattr(config.trainer, "react")  # event-driven: few peers step at once
-        or any(_needs_loop(part) for _, part in model.modules())
+        or any(_is_unsuited_to_vmap(part) for _, part in model.modules())
     ):
         return False
     x, y = (torch.zeros_like(a[:1]) for a in (data.store.inputs, data.store.labels))
@@ -296,7 +298,7 @@ def _benefits_from_vmap(
     return not model.random or _passes_trial("vmap", data, model)
 
 
-def _needs_loop(part: nn.Module) -> bool:
+def _is_unsuited_to_vmap(part: nn.Module) -> bool:
     """Return whether vmap slows a layer down or exposes all peers to a user hook."""
     hooks = [*part._forward_hooks.values(), *part._forward_pre_hooks.values()]
     homes = [str(getattr(hook, "__module__", "")) for hook in hooks]

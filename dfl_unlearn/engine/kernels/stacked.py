@@ -70,7 +70,9 @@ class StackedKernel(Kernel):
             if last.activation == "none"
             else _activation_derivative(last, acts[-1])
         )
-        loss, delta = losses_and_delta(self._loss, acts.pop(), labels, batch.weights)
+        loss, delta = losses_and_output_gradients(
+            self._loss, acts.pop(), labels, batch.weights
+        )
         if slope is not None:
             delta *= slope
         deltas = self._backward(theta, acts, delta)
@@ -173,7 +175,7 @@ class StackedKernel(Kernel):
         return self._buffers[key]
 
 
-def losses_and_delta(
+def losses_and_output_gradients(
     loss: LossName,
     z: Floats,
     labels: NDArray[Any],

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core.limits import MESSAGES, check_limit
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
 from dfl_unlearn.engine.failures.realization import FaultRealization, RoundFaults
-from dfl_unlearn.engine.messages.deliveries import (
+from dfl_unlearn.engine.messages.delivery_times import (
     BroadcastState,
     Edge,
     PlannedSend,
@@ -63,14 +63,15 @@ class FaultyTransport(Transport):
     Attributes:
         clock: The network round in which the next message is sent.
         patience: Rounds to wait for peers that are down.
-        members: Mask of the peers in all-reduces, shape ``(N,)``; see ``fix_members``.
+        members: Mask of the peers in all-reduces, shape ``(N,)``; see
+            ``freeze_all_reduce_members``.
         applied: Round in which each peer applied the corrected model, or -1, shape
             ``(N,)``.
         states: State of the request -> round in which it was reached.
         sends: Number of transmissions, including retransmissions.
         duplicates: Number of copies that arrived after the first and were dropped.
         stale: Number of attempts to send a model that predates the request.
-        sums: Number of all-reduces since ``fix_members``.
+        sums: Number of all-reduces since ``freeze_all_reduce_members``.
     """
 
     def __init__(
@@ -111,7 +112,7 @@ class FaultyTransport(Transport):
         return held
 
     @property
-    def lacking(self) -> NDArray[np.bool_]:
+    def uncorrected_peers(self) -> NDArray[np.bool_]:
         """Mask of the remaining peers without the latest correction, ``(N,)``."""
         return ~self.left & ~self.current
 
@@ -119,7 +120,7 @@ class FaultyTransport(Transport):
         """Record the round in which the request first reached a state."""
         self.states.setdefault(state, self.clock)
 
-    def fix_members(self) -> None:
+    def freeze_all_reduce_members(self) -> None:
         """Restrict all-reduces to the peers that have not left so far."""
         self.members, self.sums = ~self.left, 0
         self._neighbours = [
@@ -205,14 +206,14 @@ class FaultyTransport(Transport):
                 "generator: must be given with how='push', got None; take it from the "
                 "run's rng"
             )
-        self._check_guard(kind)
+        self._check_send_allowed(kind)
         parents = {c: p for level in self._tree_levels(source) for p, c in level}
         self._handing = BroadcastState(
             source, kind, payload_bytes, how, parents, generator
         )
         self.required = self._request
         begin = self.clock
-        while self.lacking.any() and self.clock - begin < self.patience:
+        while self.uncorrected_peers.any() and self.clock - begin < self.patience:
             if self.left[source] and not (self.current & ~self.left).any():
                 break  # every holder has left
             self.forward_correction()
@@ -232,7 +233,7 @@ class FaultyTransport(Transport):
         handing.forget(np.flatnonzero(lost).tolist())
         waiting = {}
         senders = self.current & self.now.up
-        for edge in handing.edges(self._everyone, senders, self.lacking):
+        for edge in handing.edges(self._everyone, senders, self.uncorrected_peers):
             waiting[edge] = handing.numbers.setdefault(edge, -1)
             if waiting[edge] < 0:
                 waiting[edge] = handing.numbers[edge] = self._next_sequence_number(
@@ -279,7 +280,7 @@ class FaultyTransport(Transport):
         ``again`` is the round whose faults apply when training replays them; None is
           the current round.
         """
-        self._check_guard(kind)
+        self._check_send_allowed(kind)
         t = self.clock if again is None else again
         sending = self.draws.at(t).up & self.current & (self.applied < self.clock)
         each = self._everyone if network is None else neighbour_lists(network)
@@ -297,18 +298,18 @@ class FaultyTransport(Transport):
         self, kind: str, edges: list[Edge], payload_bytes: int, late: list[int]
     ) -> None:
         """Log messages of event-driven training without advancing the clock."""
-        self._check_guard(kind)
+        self._check_send_allowed(kind)
         numbers = [self._next_sequence_number(source) for source, _ in edges]
         arrived = [self.clock + wait if wait >= 0 else -1 for wait in late]
         self._log_transmissions(
             kind, edges, numbers, arrived, payload_bytes, self.clock
         )
 
-    def carry(
+    def log_planned_sends(
         self, kind: str, payload_bytes: int, sends: Iterable[PlannedSend]
     ) -> None:
         """Log transmissions that were planned in advance, advancing the clock."""
-        self._check_guard(kind)
+        self._check_send_allowed(kind)
         for send in sends:
             if not send.copy:
                 self._next_sequence_number(send.source)
@@ -331,7 +332,7 @@ class FaultyTransport(Transport):
         sums: bool = False,
     ) -> None:
         """Retransmit messages until all have arrived, advancing the clock."""
-        self._check_guard(kind, sums=sums)
+        self._check_send_allowed(kind, sums=sums)
         waiting = {edge: self._next_sequence_number(edge[0]) for edge in edges}
         coming: dict[Edge, int] = {}
         begin = self.clock

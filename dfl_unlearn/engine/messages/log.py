@@ -68,7 +68,7 @@ class MessagePattern:
         return np.concatenate([sources for sources, _ in self.steps])
 
     @cached_property
-    def served(self) -> bool:
+    def involves_server(self) -> bool:
         """Whether the messages are sent to or by the server."""
         return any(SERVER in ends[:1] for ends in self.steps[0])
 
@@ -86,7 +86,7 @@ class Transfer:
     nbytes: int
     passage: DeliveryTimes | None = None
 
-    def arrivals(self) -> tuple[Edges, ...]:
+    def delivered_steps(self) -> tuple[Edges, ...]:
         """Return the steps without the messages that never arrived."""
         if self.passage is None:
             return self.pattern.steps
@@ -148,7 +148,7 @@ class MessageLog:
         """The recorded computation, in order: peers and their per-sample gradients."""
         return [(peers, samples) for _, peers, samples in self._works]
 
-    def computed(self, n: int) -> NDArray[np.float64]:
+    def sample_gradients_per_peer(self, n: int) -> NDArray[np.float64]:
         """Return the per-sample gradients of each of ``n`` peers, shape ``(n,)``."""
         each = np.zeros(n)
         for _, peers, samples in self._works:
@@ -173,7 +173,7 @@ class MessageLog:
         """Iterate over work (peers, samples) and steps (sources, targets, bytes)."""
         for event in self.timeline():
             if isinstance(event, Transfer):
-                yield from ((*edges, event.nbytes) for edges in event.arrivals())
+                yield from ((*edges, event.nbytes) for edges in event.delivered_steps())
             else:
                 yield event
 
@@ -221,7 +221,7 @@ class MessageLog:
         """
         counts = np.zeros(n, dtype=np.int64)
         for row in self.transfers:
-            for _, targets in row.arrivals():
+            for _, targets in row.delivered_steps():
                 np.add.at(counts, targets[targets != SERVER], 1)
         return counts
 

@@ -221,11 +221,11 @@ def split_work_over_peers(samples: float, data: PeerData) -> Floats:
     return parts
 
 
-def unattributed_work(
+def unattributed_sample_gradients(
     log: MessageLog, n: int, samples: float, rounding: float
 ) -> float:
     """Return the per-sample gradients that the log attributes to no peer."""
-    rest = samples - float(log.computed(n).sum())
+    rest = samples - float(log.sample_gradients_per_peer(n).sum())
     return rest if rest > rounding + 1e-9 * samples else 0.0
 
 
@@ -253,7 +253,7 @@ def protocol_seconds(
     clocks = PeerClocks(pace)
     n = len(clocks.now)
     paced = {row for part in log.paced for row in part.transfers}
-    if rest := unattributed_work(log, n, samples, rounding):
+    if rest := unattributed_sample_gradients(log, n, samples, rounding):
         clocks.work(np.array([rest]), np.array([requester]))
     # Cache transit times: a token reuses a few edges, and all-reduces repeat.
     timed: dict[object, tuple[object, list[tuple[CommunicationStep, Floats]]]] = {}
@@ -270,7 +270,7 @@ def protocol_seconds(
         if not isinstance(event, Transfer):
             clocks.work(event[1], event[0])
             continue
-        if event.pattern.served:
+        if event.pattern.involves_server:
             for edges in event.pattern.steps:
                 clocks.exchange_with_server(*edges, event.nbytes)
             continue
@@ -279,7 +279,7 @@ def protocol_seconds(
         way = event.pattern, event.nbytes, event.passage
         link = way if event.passage is None and len(way[0].senders) == 1 else None
         if link not in timed or timed[link][0] != way:
-            steps = [timing(*edges, event.nbytes) for edges in event.arrivals()]
+            steps = [timing(*edges, event.nbytes) for edges in event.delivered_steps()]
             timed[link] = way, steps
         for links, ways in timed[link][1]:
             clocks.send(links, ways)

@@ -45,7 +45,7 @@ __all__ = [
     "MessageLog",
     "RequestState",
     "Transport",
-    "broadcast_multiples",
+    "multiples_after_broadcast",
 ]
 
 Dissemination = Literal["tree", "flood", "gossip_average", "push"]
@@ -119,7 +119,7 @@ class Transport:
             TopologyError: If the two are not neighbours.
             StaleModelError: If the sender's state predates the latest correction.
         """
-        self._check_guard(kind)
+        self._check_send_allowed(kind)
         if target not in self._neighbours[source]:
             raise TopologyError(
                 f"send: {source} -> {target} must be an edge of the topology, got "
@@ -255,7 +255,7 @@ class Transport:
             self._sums[root] = MessagePattern(tuple((e[:, 0], e[:, 1]) for e in ends))
         pattern = self._sums[root]
         if pattern.steps:
-            self._check_guard(kind, sums=True)
+            self._check_send_allowed(kind, sums=True)
             self._log_transfer(kind, pattern, payload_bytes)
 
     def exchange(
@@ -327,7 +327,7 @@ class Transport:
             rounds += 1
         return rounds
 
-    def _check_guard(self, kind: str, *, sums: bool = False) -> None:
+    def _check_send_allowed(self, kind: str, *, sums: bool = False) -> None:
         """Raise if the guard does not yet allow a message."""
         guard = self._guard
         if guard is None or (sums and guard.sums) or guard.released():
@@ -348,7 +348,7 @@ class Transport:
         sums: bool = False,
     ) -> None:
         """Log one communication step."""
-        self._check_guard(kind, sums=sums)
+        self._check_send_allowed(kind, sums=sums)
         if edges:
             check_limit(MESSAGES, len(edges), f"message {kind!r}")
             self._log_transfer(kind, self._pattern(edges), payload_bytes)
@@ -428,7 +428,7 @@ def _server_steps(
     return [[(i, SERVER) for i in sources], [(SERVER, j) for j in targets]]
 
 
-def broadcast_multiples(
+def multiples_after_broadcast(
     topology: Topology, source: int, how: Dissemination
 ) -> NDArray[np.float64]:
     r"""Return the multiple of a vector that each peer holds after ``broadcast``.

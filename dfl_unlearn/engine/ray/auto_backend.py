@@ -9,14 +9,14 @@ import statistics
 from dataclasses import replace
 from typing import Any
 
-from dfl_unlearn.engine.backend import RoundInfo, glance
+from dfl_unlearn.engine.backend import RoundInfo, peek_state
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.ray.backend import RayBackend
 from dfl_unlearn.engine.ray.block_assignment import split_blocks
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.resources import default_worker_count
 from dfl_unlearn.engine.rounds.inline_backend import Inline
-from dfl_unlearn.engine.rounds.recorder import Recorder
+from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 
@@ -69,7 +69,7 @@ class Auto:
 
     def glance(self) -> PeerState:
         """Return the state of all peers, valid only until the next round."""
-        return glance(self._now)
+        return peek_state(self._now)
 
     def stop(self) -> TrainingRecord:
         """Return what was recorded since ``start``."""

@@ -41,7 +41,7 @@ from dfl_unlearn.engine.ray.block_assignment import (
 )
 from dfl_unlearn.engine.ray.fault_hook import read_injected_faults
 from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.engine.ray.worker import StateKey, columns_digest
+from dfl_unlearn.engine.ray.worker import StateKey, shard_data_digest
 from dfl_unlearn.engine.ray.worker_pool import (
     WorkerPool,
     WorkerStallError,
@@ -51,7 +51,7 @@ from dfl_unlearn.engine.ray.worker_pool import (
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.resources import count_oom_kills
 from dfl_unlearn.engine.rounds.local_training import LocalData
-from dfl_unlearn.engine.rounds.recorder import Recorder, check_finite
+from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import ShardLinks, split_mixing_matrix
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
@@ -146,14 +146,14 @@ class RayBackend:
     def close(self) -> None:
         """Release the workers for reuse, or stop them and Ray with the session."""
         if hasattr(self, "_crew"):
-            self._crew.leave(healthy=self._fresh)
+            self._crew.release_workers(healthy=self._fresh)
         self._open.close()
 
     def report(self) -> dict[str, Any]:
         """Return execution details for the manifest."""
         workers = self._with_retries(
             lambda: self._crew.ask(
-                {s: a.hello.remote() for s, a in enumerate(self._crew.actors)}
+                {s: a.process_info.remote() for s, a in enumerate(self._crew.actors)}
             )
         )
         return {
@@ -180,12 +180,12 @@ class RayBackend:
         return self._run_round(t)
 
     def _run_round(self, t: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        links = self._links(t)
+        links = self._shard_links(t)
         if t >= self._reached:
             self._reached, self._attempt = t + 1, 0
         elif t == self._reached - 1:
             self._attempt += 1
-        key = self._key(self._attempt if t == self._reached - 1 else None)
+        key = self._state_key(self._attempt if t == self._reached - 1 else None)
         sent: dict[tuple[int, int], Any] = {}
         faults: Sequence[ShardFaults | None] = [None] * len(links)
         if self._failing is not None:
@@ -217,12 +217,12 @@ class RayBackend:
     def _gather_once(self) -> PeerState:
         if self._round < self._reached:  # after a rollback, catch up first
             self._run_up_to(self._reached - 1)
-        key = self._key()
+        key = self._state_key()
         parts = self._crew.ask(
             {s: actor.rows.remote(key) for s, actor in enumerate(self._crew.actors)}
         )
         whole: dict[str, torch.Tensor] = {}
-        for s, one in enumerate(self._links(self._round)):
+        for s, one in enumerate(self._shard_links(self._round)):
             for name, values in parts[s].items():
                 if name not in whole:
                     shape = (self._setup.data.n, values.shape[1])
@@ -343,7 +343,7 @@ class RayBackend:
         for s in self._crew.start_missing(ready):
             self._provision_worker(s, ready[s])
         self._round = self._copy.round
-        links, key = self._links(self._round), self._key()
+        links, key = self._shard_links(self._round), self._state_key()
         done = {}
         for s, (actor, one) in enumerate(zip(self._crew.actors, links, strict=True)):
             own = torch.from_numpy(one.own)
@@ -383,15 +383,15 @@ class RayBackend:
             self._setup.rng,
             counts,
             part.unit,
-            columns_digest(inputs, labels),
+            shard_data_digest(inputs, labels),
             built_libraries(),
         )
         self._crew.ask({s: prepared})
 
-    def _key(self, attempt: int | None = None) -> StateKey:
+    def _state_key(self, attempt: int | None = None) -> StateKey:
         return StateKey(self._run, self._epoch, self._round, attempt)
 
-    def _links(self, t: int) -> list[ShardLinks]:
+    def _shard_links(self, t: int) -> list[ShardLinks]:
         weights = mixing_pattern(self._networks, self._failing, t)
         if self._linked is None or self._linked[0] is not weights:
             size, n = self._setup.config.block_peers, self._setup.data.n

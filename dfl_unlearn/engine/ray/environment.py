@@ -23,14 +23,16 @@ _TOKENS = {"RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"}
 
 
 @contextmanager
-def ray_variables(settings: Mapping[str, str], *, alone: bool) -> Iterator[None]:
+def temporary_ray_env_vars(
+    settings: Mapping[str, str], *, alone: bool
+) -> Iterator[None]:
     """Set Ray's environment variables within a block, and restore them afterwards.
 
     With ``alone``, only this program uses Ray: inherited variables are ignored except
     for memory limits, and the program's own token is used. Otherwise all inherited
     variables apply except the address.
     """
-    before = _current_variables()
+    before = _current_ray_env_vars()
     kept = {
         name: value
         for name, value in before.items()
@@ -38,11 +40,11 @@ def ray_variables(settings: Mapping[str, str], *, alone: bool) -> Iterator[None]
     }
     if ignored := sorted(before.keys() - kept.keys()):
         _log.info("ignoring environment variables: %s", ", ".join(ignored))
-    _replace_variables({**settings, **kept})
+    _replace_ray_env_vars({**settings, **kept})
     try:
         yield
     finally:
-        _replace_variables(before)
+        _replace_ray_env_vars(before)
 
 
 @contextmanager
@@ -79,7 +81,7 @@ def without_api_server(ray: Any) -> Iterator[None]:
         services.start_api_server = start
 
 
-def with_token(settings: Mapping[str, str]) -> dict[str, str]:
+def with_auth_token(settings: Mapping[str, str]) -> dict[str, str]:
     """Return settings with this program's token; otherwise Ray stores one in a file."""
     return {**settings, "RAY_AUTH_TOKEN": _token()}
 
@@ -94,13 +96,13 @@ def _token() -> str:
     return secrets.token_hex(32)
 
 
-def _current_variables() -> dict[str, str]:
+def _current_ray_env_vars() -> dict[str, str]:
     return {name: os.environ[name] for name in os.environ if name.startswith("RAY_")}
 
 
-def _replace_variables(variables: Mapping[str, str]) -> None:
+def _replace_ray_env_vars(variables: Mapping[str, str]) -> None:
     """Replace all Ray variables, including values that Ray has already read."""
-    for name in _current_variables():
+    for name in _current_ray_env_vars():
         del os.environ[name]
     os.environ.update(variables)
     inner: Any = sys.modules.get("ray._raylet")

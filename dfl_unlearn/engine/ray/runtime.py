@@ -23,12 +23,12 @@ from typing import Any
 import psutil
 
 from dfl_unlearn._core.files.temporary import make_socket_folder
-from dfl_unlearn._core.validate import clean
+from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn.engine.ray.environment import (
     has_token_in_env,
     loopback_only,
-    ray_variables,
-    with_token,
+    temporary_ray_env_vars,
+    with_auth_token,
     without_api_server,
 )
 from dfl_unlearn.engine.ray.lifecycle import RaySession, end_leftover_processes
@@ -44,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 OLDEST = (2, 52)
 
-# Read by Ray on import or start-up; see ``ray_variables`` for precedence.
+# Read by Ray on import or start-up; see ``temporary_ray_env_vars`` for precedence.
 _ENVIRONMENT = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # on Linux: use 127.0.0.1 only
     "RAY_AUTH_MODE": "token",
@@ -141,8 +141,8 @@ def _environment_context(
             del settings[name]
     alone = address is None and not allow_remote
     if alone or (address is None and not has_token_in_env()):
-        settings = with_token(settings)
-    return ray_variables(settings, alone=alone)
+        settings = with_auth_token(settings)
+    return temporary_ray_env_vars(settings, alone=alone)
 
 
 def _import_ray() -> Any:
@@ -164,7 +164,7 @@ def _start_session(cpus: int, home: Path, *, allow_remote: bool) -> RaySession:
     ray = _import_ray()
     if _initialized(ray):
         _log.warning("Ray was started by this program before; it is used as it is")
-        _verify_sockets(set(), allow_remote=allow_remote)
+        _require_loopback_sockets(set(), allow_remote=allow_remote)
         return RaySession(ray, cpus=_available_cpus(ray, cpus), ours=False)
     surroundings = nullcontext if allow_remote else partial(loopback_only, ray)
     others = set(psutil.Process().children())
@@ -173,7 +173,7 @@ def _start_session(cpus: int, home: Path, *, allow_remote: bool) -> RaySession:
     started = [p.pid for p in psutil.Process().children() if p not in others]
     session = RaySession(ray, cpus=cpus, ours=True, started=started)
     try:
-        _verify_sockets(before, allow_remote=allow_remote)
+        _require_loopback_sockets(before, allow_remote=allow_remote)
     except InsecureRayError:
         session.end()
         raise
@@ -258,9 +258,9 @@ def _join_cluster(address: str, cpus: int, *, allow_remote: bool) -> RaySession:
 
 
 def _first_line(error: Exception) -> str:
-    return clean(str(error).strip().splitlines()[0] if str(error) else repr(error))[
-        :200
-    ]
+    return strip_control_chars(
+        str(error).strip().splitlines()[0] if str(error) else repr(error)
+    )[:200]
 
 
 def _redirect_ray_output(ray: Any) -> None:
@@ -275,7 +275,7 @@ def _redirect_ray_output(ray: Any) -> None:
 
 
 def _log_ray_output(data: dict[str, Any], *_: Any, **__: Any) -> None:
-    _log.debug("Ray says: %s", clean(" ".join(data.get("lines", ()))))
+    _log.debug("Ray says: %s", strip_control_chars(" ".join(data.get("lines", ()))))
 
 
 def _initialized(ray: Any) -> bool:
@@ -357,7 +357,9 @@ def check_version(version: str) -> None:
         )
 
 
-def _verify_sockets(before: set[tuple[str, int]], *, allow_remote: bool) -> None:
+def _require_loopback_sockets(
+    before: set[tuple[str, int]], *, allow_remote: bool
+) -> None:
     try:
         check_loopback(ray_sockets(before))
     except InsecureRayError as error:

@@ -67,7 +67,7 @@ class Worker:
         self._ready: str | None = None
         self._held: tuple[str, int, int, str] | None = None
 
-    def hello(self) -> dict[str, Any]:
+    def process_info(self) -> dict[str, Any]:
         """Return the process id and BLAS details, for the manifest."""
         return {"pid": os.getpid(), "blas": blas_report()}
 
@@ -110,7 +110,7 @@ class Worker:
                 "CC=false"
             )
         inputs, labels = self._columns.pop("inputs"), self._columns.pop("labels")
-        if columns_digest(inputs, labels) != digest:
+        if shard_data_digest(inputs, labels) != digest:
             raise StoreCorruptError(
                 f"worker {os.getpid()}: data must have the digest {digest[:16]}..., "
                 "got a different one; the transfer failed, run it again"
@@ -153,11 +153,11 @@ class Worker:
         self._check_state(key, "begin")
         self._inject_faults(key, "before-compute")
         if links is not None:
-            self._shard.relink(links)
+            self._shard.switch_topology(links)
             self._links = links
         self._shard.begin(key.round, faults)
         self._held = (key.run, key.epoch, key.round, "finish")
-        sent = [self._shard.outgoing(s) for s in sorted(self._links.send)]
+        sent = [self._shard.outgoing_rows(s) for s in sorted(self._links.send)]
         return (True, *sent) if sent else True
 
     def finish(self, key: StateKey, *incoming: Array) -> tuple[Any, Any]:
@@ -195,7 +195,7 @@ class Worker:
             kill_this_process()
 
 
-def columns_digest(inputs: Array, labels: Array) -> str:
+def shard_data_digest(inputs: Array, labels: Array) -> str:
     """Return the SHA-256 of a shard's inputs and labels."""
     digest = sha256(np.ascontiguousarray(inputs).view(np.uint8).data)
     digest.update(np.ascontiguousarray(labels).view(np.uint8).data)

@@ -140,7 +140,7 @@ class WorkerPool:
         """Return the number of workers that have started and not timed out."""
         return len(self._greeted - self.late)
 
-    def leave(self, *, healthy: bool) -> None:
+    def release_workers(self, *, healthy: bool) -> None:
         """Release healthy workers to the session's next run, or stop them."""
         actors, self.actors = self.actors, []
         for actor in filter(None, actors):

@@ -11,9 +11,9 @@ from collections import deque
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.device import deterministic_device
-from dfl_unlearn.engine.rounds.history import is_evaluation_due
+from dfl_unlearn.engine.rounds.evaluation_history import is_evaluation_due
 from dfl_unlearn.engine.rounds.inline_backend import Inline
-from dfl_unlearn.engine.rounds.recorder import Recorder
+from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.rounds.shard import fetch_metrics
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
@@ -58,7 +58,7 @@ class GpuBackend(Inline):
         self._gathered = None
         with deterministic_device(self._device):
             for t in range(first, self._config.rounds):
-                self._shard.relink(self._links(t))
+                self._shard.switch_topology(self._links(t))
                 self._shard.begin(t)
                 told.append(self._shard.complete(t, {}))
                 self._round = t + 1

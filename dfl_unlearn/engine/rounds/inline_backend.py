@@ -10,7 +10,7 @@ from dfl_unlearn.engine.device import deterministic_device, device_of
 from dfl_unlearn.engine.failures.round_faults import TrainingFaults, mixing_pattern
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
-from dfl_unlearn.engine.rounds.recorder import Recorder, check_finite
+from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks, split_mixing_matrix
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
@@ -52,7 +52,7 @@ class Inline:
             if self._kept and self._device.type == "cpu":  # a GPU's is already a copy
                 self._shard.part()
             self._gathered, self._kept = None, False
-            self._shard.relink(self._links(t))
+            self._shard.switch_topology(self._links(t))
             now = None if faults is None else faults.cut(t, [self._everyone])[0]
             self._shard.begin(t, now)
             loss, norms = self._shard.finish(t, {})

@@ -27,7 +27,7 @@ def tabulate_schedule(
     else:
         raise InvalidArgumentError(
             "schedule: must be a function of the round or a scheduler of torch, got "
-            f"{validate.show(schedule)}; e.g. lambda t: 0.99**t"
+            f"{validate.safe_repr(schedule)}; e.g. lambda t: 0.99**t"
         )
     steps, last = [], 1.0
     for t, factor in enumerate(factors):
@@ -75,7 +75,7 @@ def check_lr_steps(steps: object) -> None:
         if not isinstance(pair, tuple) or len(pair) != 2:
             raise InvalidArgumentError(
                 f"lr_steps: must be pairs of a round and a factor, got "
-                f"{validate.show(pair)}; {why}"
+                f"{validate.safe_repr(pair)}; {why}"
             )
         validate.integer(at_least=last + 1, at_most=MAX_ROUNDS, **{"lr_steps": pair[0]})
         validate.number(above=0, **{"lr_steps": pair[1]})

@@ -12,7 +12,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import protocol_seconds
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.inline_backend import Inline
-from dfl_unlearn.engine.rounds.recorder import Recorder
+from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
@@ -87,7 +87,7 @@ def log_closed_form_round(
     assert isinstance(network, Topology)  # time-varying topologies are rejected
     transport = Transport(network) if transport is None else transport
     members: NDArray[np.int64] = network.members
-    transport.work(cost.per_sample * data.retained.astype(np.float64))
+    transport.work(cost.cost_per_sample * data.retained.astype(np.float64))
     payload = cost.sums_bytes(_per_class(setup))
     transport.all_reduce("least-squares sums", payload, int(members[0]))
     transport.work(np.full(len(members), float(cost.solve)), members)

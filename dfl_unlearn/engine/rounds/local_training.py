@@ -34,11 +34,14 @@ from dfl_unlearn.engine.kernels.interface import (
 )
 from dfl_unlearn.engine.kernels.loops.gradient_check import LOOPS
 from dfl_unlearn.engine.kernels.per_peer_loop import LoopedKernel, PeerGradient
-from dfl_unlearn.engine.kernels.selection import require_program, resolve_kernel
+from dfl_unlearn.engine.kernels.selection import (
+    require_compiled_program,
+    resolve_kernel,
+)
 from dfl_unlearn.engine.kernels.stacked import StackedKernel
 from dfl_unlearn.engine.kernels.stacked_gpu import GpuStackedKernel
 from dfl_unlearn.engine.rounds.layer_optimizer import LayerOptimizer
-from dfl_unlearn.engine.rounds.optimizer import BatchedOptimizer, selected_rows
+from dfl_unlearn.engine.rounds.optimizer import BatchedOptimizer, editing_selected_rows
 from dfl_unlearn.engine.rounds.optimizer_options import BY_LAYER, SLOT
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
@@ -52,7 +55,7 @@ _JOINED_SLOTS = 2**15  # batch positions per round of joined chunks; fits in cac
 _MOST_BLOCKS, _LEAST_UNITS = 16, 4  # blocks per unit; units if blocks are grouped
 
 
-def peer_scale(
+def peer_objective_weights(
     data: PeerData, weighting: str, network: TopologySchedule | None = None
 ) -> NDArray[np.float64]:
     """Return the factor N p_i on each peer's objective, shape ``(N,)``.
@@ -72,7 +75,7 @@ def peer_scale(
     return scale
 
 
-def resolve_chunk(config: SimulationConfig) -> int:
+def resolve_chunk_size(config: SimulationConfig) -> int:
     """Return how many peers are trained together in cache."""
     if config.chunk_peers != "auto":
         return config.chunk_peers
@@ -117,7 +120,8 @@ class LocalData:
         offsets: Local peer i owns the samples ``offsets[i] .. offsets[i+1]-1``.
         keep: Mask of the retained samples, shape ``(R,)``.
         counted: Mask of the samples that count in their peer's divisor, ``(R,)``.
-        scale: Factor on each peer's objective, shape ``(n,)``; see ``peer_scale``.
+        scale: Factor on each peer's objective, shape ``(n,)``; see
+            ``peer_objective_weights``.
         blocks: Global indices of the blocks, ascending.
         unit: Blocks that are trained together; see ``blocks_per_unit``.
         peers: Total number of peers N; a worker receives it as an array.
@@ -147,7 +151,7 @@ class LocalData:
             offsets=data.offsets,
             keep=data.keep,
             counted=data.counted,
-            scale=peer_scale(data, config.peer_weighting, network),
+            scale=peer_objective_weights(data, config.peer_weighting, network),
             blocks=np.arange(-(-data.n // config.block_peers)),
             unit=blocks_per_unit(data.sizes, config),
             peers=data.n,
@@ -214,7 +218,7 @@ def _with_peer_dropout(work: Work) -> Work:
     def working(self: "LocalWork", t: int, peers: NDArray[np.int64], *more: Any) -> Any:
         if not self.model.random:
             return work(self, t, peers, *more)
-        with per_peer_dropout(self.masks(t, peers)):
+        with per_peer_dropout(self.dropout_generators(t, peers)):
             return work(self, t, peers, *more)
 
     return cast(Work, working)
@@ -268,7 +272,7 @@ class LocalWork:
         self._data = data
         self.steps = config.local.per_round(self._sizes)
         self.kernel_name = resolve_kernel(model, config)
-        self.chunk_peers = resolve_chunk(config)
+        self.chunk_peers = resolve_chunk_size(config)
         self._plan: Batches = batch_plan(data, config, rng)
         self._optimizer = _torch_optimizer(config)
         by_kernel = config.local.optimizer == "sgd"
@@ -297,7 +301,7 @@ class LocalWork:
             )
         if self.kernel_name == "compiled":
             return CompiledKernel(
-                require_program(model, inputs),
+                require_compiled_program(model, inputs),
                 rule,
                 inputs=inputs,
                 labels=labels,
@@ -346,7 +350,7 @@ class LocalWork:
             )
         return units
 
-    def joined_chunks(self) -> list[NDArray[np.int64]]:
+    def merged_chunks(self) -> list[NDArray[np.int64]]:
         """Return all chunks, merging adjacent ones if results stay bitwise identical.
 
         The compiled kernel processes peers one by one, and D-SGD does nothing with a
@@ -401,7 +405,7 @@ class LocalWork:
             return self._external_round(t, peers, params)
         steps, scale = self.steps[peers], self._step_scale(peers)
         rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
-        batches = iter(self._plan.several(peers, t * steps, steps))
+        batches = iter(self._plan.iter_step_batches(peers, t * steps, steps))
         first = next(batches)
         loss, norms = self._kernel.steps(
             params, chain([first], batches), rates, scale, velocity
@@ -430,7 +434,7 @@ class LocalWork:
 
     @_with_update_weighting
     @_with_peer_dropout
-    def optimized_round(
+    def torch_optimizer_round(
         self,
         t: int,
         peers: NDArray[np.int64],
@@ -447,7 +451,7 @@ class LocalWork:
         if isinstance(self._kernel, CompiledKernel) and (
             adam := AdamOptions.of(self.config.local)
         ):
-            batches = list(self._plan.several(peers, t * steps, steps))
+            batches = list(self._plan.iter_step_batches(peers, t * steps, steps))
             slots = [state[SLOT + key] for key in ("exp_avg", "exp_avg_sq", "step")]
             loss, norms = self._kernel.adam_steps(
                 adam, [params, *slots], batches, rate * moving, scale
@@ -464,7 +468,7 @@ class LocalWork:
             for i in (works.tolist() if self._optimizer is None else ())
         }
         told, first = [], None
-        for batch in self._plan.several(peers, t * steps, steps):
+        for batch in self._plan.iter_step_batches(peers, t * steps, steps):
             first, k = first or batch, len(batch.index)
             gradient = torch.zeros_like(params[:k])
             told.append(
@@ -482,7 +486,7 @@ class LocalWork:
                 rows = {name: each[:k] for name, each in rows.items()}
                 self._optimizer.step(rows, rate)
                 continue
-            with selected_rows(rows, some) as taken:
+            with editing_selected_rows(rows, some) as taken:
                 self._optimizer.step(taken, rate)
         loss, norms = told[0]
         for _, norm in told[1:]:
@@ -491,7 +495,7 @@ class LocalWork:
         return mark_empty_batches(loss, first), norms
 
     @_with_peer_dropout
-    def private_round(
+    def dp_sgd_round(
         self, t: int, peers: NDArray[np.int64], params: Tensor
     ) -> tuple[Figures, Figures]:
         """Run a chunk's DP-SGD step of round t in place; see ``PrivateSteps``.
@@ -505,7 +509,7 @@ class LocalWork:
         assert private is not None
         scale = self.scale[peers]
         rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
-        batch = self._plan.poisson(peers, t, private.rate)
+        batch = self._plan.poisson_batches(peers, t, private.rate)
         loss, norms = self._kernel.step(params, batch, rates, scale, None)
         spread = private.noise_multiplier * private.clip_norm
         factor = rates * scale * spread / (private.rate * self._sizes[peers])
@@ -521,7 +525,9 @@ class LocalWork:
     def _block_of(self, peers: NDArray[np.int64]) -> NDArray[np.int64]:
         return peers // self.config.block_peers
 
-    def masks(self, t: int, peers: NDArray[np.int64]) -> list[torch.Generator]:
+    def dropout_generators(
+        self, t: int, peers: NDArray[np.int64]
+    ) -> list[torch.Generator]:
         """Return the dropout generators of a chunk's peers in a round."""
         return [
             self._rng.torch("dropout", who=int(peer), round=t)

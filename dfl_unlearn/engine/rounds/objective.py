@@ -4,8 +4,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.rounds.local_training import peer_scale
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 
 
@@ -14,7 +14,7 @@ def network_objective(model: FlatModel, data: PeerData, weighting: str) -> Objec
 
     Each sample of peer i has weight ``p_i / n_i``, where n_i is the divisor of the
     peer's mean (see ``PeerData.counted``). A peer without samples has p_i = 0. See
-    ``peer_scale`` for ``weighting``.
+    ``peer_objective_weights`` for ``weighting``.
     """
     return Objective(
         model=model,
@@ -26,7 +26,7 @@ def network_objective(model: FlatModel, data: PeerData, weighting: str) -> Objec
 
 def objective_sample_weights(data: PeerData, weighting: str) -> NDArray[np.float64]:
     """Return every stored sample's weight in F, shape ``(R,)``; 0 if forgotten."""
-    share = peer_scale(data, weighting) / data.n
+    share = peer_objective_weights(data, weighting) / data.n
     counted = np.add.reduceat(data.counted, data.offsets[:-1], dtype=np.int64)
     per_row = np.repeat(share / np.maximum(counted, 1), data.sizes)
     return np.where(data.keep, per_row, 0.0)

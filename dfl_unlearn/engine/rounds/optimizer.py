@@ -24,12 +24,12 @@ from dfl_unlearn.engine.rounds.optimizer_options import (
     hashable_options,
     optimizer_arguments,
     optimizer_names,
-    probe_slots,
+    probe_optimizer_state,
 )
 
 
 @contextmanager
-def selected_rows(
+def editing_selected_rows(
     rows: Mapping[str, Tensor], which: NDArray[np.int64]
 ) -> Iterator[dict[str, Tensor]]:
     """Yield copies of selected peers' rows and write them back afterwards."""
@@ -50,7 +50,9 @@ class BatchedOptimizer:
         """Set up an optimizer whose name and options pass ``check_optimizer``."""
         self._kind = optimizer_names()[name]
         self._options = optimizer_arguments(name, options, weight_decay)
-        self._slots = probe_slots(name, hashable_options(options), weight_decay)
+        self._slots = probe_optimizer_state(
+            name, hashable_options(options), weight_decay
+        )
 
     def step(self, rows: Mapping[str, Tensor], rate: float) -> None:
         """Apply one optimizer step to several peers, in place.
@@ -64,7 +66,7 @@ class BatchedOptimizer:
             if bool(same.all()):
                 self._step_batched(rows, steps > 0, rate)
                 return
-            with selected_rows(rows, np.flatnonzero(same.numpy())) as some:
+            with editing_selected_rows(rows, np.flatnonzero(same.numpy())) as some:
                 self._step_batched(some, steps > 0, rate)
 
     def _step_batched(

@@ -71,8 +71,8 @@ def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) 
         if options.get(key, needed) != needed:
             raise InvalidArgumentError(
                 f"optimizer_options: must have {key}={needed} for lbfgs, got "
-                f"{validate.show(options[key])}; a local step is one gradient: give "
-                "the iterations of a round as steps"
+                f"{validate.safe_repr(options[key])}; a local step is one gradient: "
+                "give the iterations of a round as steps"
             )
     try:
         if name in BY_LAYER:
@@ -81,10 +81,12 @@ def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) 
             return
         together = _is_elementwise(name, hashable_options(options), weight_decay)
     except (TypeError, ValueError, RuntimeError, AssertionError) as error:
-        said = validate.clean(str(error).splitlines()[0] if str(error) else "")
+        said = validate.strip_control_chars(
+            str(error).splitlines()[0] if str(error) else ""
+        )
         raise InvalidArgumentError(
             "optimizer: must accept "
-            f"optimizer_options={validate.show(dict(options))}, got from {name}: "
+            f"optimizer_options={validate.safe_repr(dict(options))}, got from {name}: "
             f"{said}; see "
             f"torch.optim.{getattr(optimizer_names()[name], '__name__', 'SGD')}"
         ) from error
@@ -95,7 +97,7 @@ def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) 
         )
 
 
-def optimizer_slots(
+def optimizer_state_names(
     name: str, options: Mapping[str, Any], weight_decay: float
 ) -> dict[str, bool]:
     """Return an optimizer's state names, each mapped to whether it is a scalar.
@@ -106,7 +108,9 @@ def optimizer_slots(
         return {}
     if name in BY_LAYER:
         return {STEPS: True} | {f"{SLOT}{key}": False for key in BY_LAYER[name]}
-    return {STEPS: True} | probe_slots(name, hashable_options(options), weight_decay)
+    return {STEPS: True} | probe_optimizer_state(
+        name, hashable_options(options), weight_decay
+    )
 
 
 def optimizer_arguments(
@@ -138,10 +142,10 @@ def hashable_options(options: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
 
 
 @cache
-def probe_slots(
+def probe_optimizer_state(
     name: str, options: tuple[tuple[str, Any], ...], weight_decay: float
 ) -> dict[str, bool]:
-    """Find an optimizer's state by a trial step; see ``optimizer_slots``."""
+    """Find an optimizer's state by a trial step; see ``optimizer_state_names``."""
     rows = torch.ones(2, 3)
     rows.grad = torch.ones(2, 3)
     kind = optimizer_names()[name]

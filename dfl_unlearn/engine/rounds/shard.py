@@ -29,13 +29,6 @@ from dfl_unlearn.engine.failures.round_faults import (
     stale_slot_name,
 )
 from dfl_unlearn.engine.messages.inbox import Inbox
-from dfl_unlearn.engine.rounds.chunks import (
-    ChunkExecutor,
-    ChunkRows,
-    restoring_idle_rows,
-    step_slots,
-    torch_optimizer_slots,
-)
 from dfl_unlearn.engine.rounds.gossip import (
     DeviceWeights,
     as_csr,
@@ -45,6 +38,13 @@ from dfl_unlearn.engine.rounds.gossip import (
     with_values,
 )
 from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.peer_chunks import (
+    ChunkExecutor,
+    ChunkRows,
+    local_step_state_names,
+    restoring_idle_rows,
+    torch_optimizer_slots,
+)
 from dfl_unlearn.engine.trainers.interface import Report, optional_method, scalar_slots
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
@@ -72,7 +72,7 @@ class ShardLinks:
     receive: Mapping[int, Index]
 
     @property
-    def boundary(self) -> int:
+    def num_received_rows(self) -> int:
         """Number of rows that the shard receives in a round."""
         return len(self.held) - len(self.own)
 
@@ -128,7 +128,7 @@ class Shard:
             [(chunk, ChunkExecutor(work, chunk)) for chunk in block]
             for block in work.chunks()
         ]
-        self._everyone = [(c, ChunkExecutor(work, c)) for c in work.joined_chunks()]
+        self._everyone = [(c, ChunkExecutor(work, c)) for c in work.merged_chunks()]
         self._peers = [_block_peers(block) for block in self._blocks]
         self._slots = slot_names(config)
         self._stays = local_layer_slices(work.model, config)
@@ -170,7 +170,7 @@ class Shard:
                     self._state[name][places] = given.to(self._device, dtype)
                 else:
                     self._kept[name].copy_(given)
-        self._load_past(links, slots)
+        self._init_stale_messages(links, slots)
         every = self._config.faults.own_checkpoints
         if every is not None:
             given = slots.get(OWN_CHECKPOINT, params)
@@ -196,7 +196,7 @@ class Shard:
                     self._collect_report(chunk, self._trainer.before(rows, now, t))
                 rows.write_back()
 
-    def outgoing(self, shard: int) -> NDArray[np.floating]:
+    def outgoing_rows(self, shard: int) -> NDArray[np.floating]:
         """Return the rows that another shard needs, all of ``mixed`` concatenated."""
         places = self._links.send[shard]
         rows = [take_rows(self._state[m], places).numpy() for m in self._trainer.mixed]
@@ -207,7 +207,7 @@ class Shard:
     ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Mix and run the rest of round t; return losses and norms, ``(n,)`` each.
 
-        ``incoming`` maps each other shard to the result of its ``outgoing``.
+        ``incoming`` maps each other shard to the result of its ``outgoing_rows``.
         """
         self.complete(t, incoming)
         return self._losses_and_norms()
@@ -270,7 +270,9 @@ class Shard:
 
     # --- faults of the simulated network ---------------------------------------------
 
-    def _load_past(self, links: ShardLinks, slots: Mapping[str, Tensor]) -> None:
+    def _init_stale_messages(
+        self, links: ShardLinks, slots: Mapping[str, Tensor]
+    ) -> None:
         """Allocate the stale messages; ``slots`` may cover own or all held rows."""
         places = torch.from_numpy(np.searchsorted(links.held, links.own))
         self._past: list[dict[str, Tensor]] = []
@@ -403,7 +405,7 @@ class Shard:
         params, places = self._params()
         self._kept[OWN_CHECKPOINT][up] = params[places[up]]
 
-    def relink(self, links: ShardLinks) -> None:
+    def switch_topology(self, links: ShardLinks) -> None:
         """Switch to a changed topology: other held rows and other weights."""
         if links is self._links:
             return
@@ -422,10 +424,14 @@ class Shard:
         self._links, self._places = links, places
         self._mixing = [
             (slice(int(places[peers.start]), int(places[peers.stop - 1]) + 1), weights)
-            for peers, weights in zip(self._peers, self._weights(links), strict=True)
+            for peers, weights in zip(
+                self._peers, self._mixing_weights_by_block(links), strict=True
+            )
         ]
 
-    def _weights(self, links: ShardLinks) -> Sequence[Tensor | DeviceWeights]:
+    def _mixing_weights_by_block(
+        self, links: ShardLinks
+    ) -> Sequence[Tensor | DeviceWeights]:
         dtype, rows = self._config.torch_dtype, links.weights
         if self._config.device == "cpu":  # a worker's links are read-only
             return row_blocks(as_csr(rows.copy(), dtype), self._peers)
@@ -477,7 +483,7 @@ def local_layer_slices(model: FlatModel, config: SimulationConfig) -> list[slice
         if not segments:
             raise InvalidArgumentError(
                 f"config.local_layers: must name layers or parameters, got "
-                f"{validate.show(name)}; the model has {', '.join(model.segments)}"
+                f"{validate.safe_repr(name)}; the model has {', '.join(model.segments)}"
             )
     parts = {(s.offset, s.offset + s.size) for each in found.values() for s in each}
     if parts and len(parts) == len(model.segments):
@@ -495,7 +501,7 @@ def _belongs_to_layer(parameter: str, layer: str) -> bool:
 
 def slot_names(config: SimulationConfig) -> tuple[str, ...]:
     """Return the slots of a run: the trainer's, and the optimizer's state."""
-    return (*config.trainer.slots, *step_slots(config.local))
+    return (*config.trainer.slots, *local_step_state_names(config.local))
 
 
 def slot_widths(config: SimulationConfig, size: int) -> dict[str, int]:

@@ -29,7 +29,10 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.evaluation_subset import MOST, subsample_test_set
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.scoring.per_sample import SampleScorer, find_duplicate_models
+from dfl_unlearn.engine.scoring.batched_accuracy import (
+    SampleScorer,
+    find_duplicate_models,
+)
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -43,7 +46,9 @@ ESTIMATED = "scores_estimated_from_rows"
 _IN_CACHE = 2**19  # elements of models or samples processed together
 
 
-def describe_scoring(data: PeerData, config: SimulationConfig) -> dict[str, int]:
+def scoring_numerics_entries(
+    data: PeerData, config: SimulationConfig
+) -> dict[str, int]:
     """Return the scoring entries of a new run's arithmetic; empty if exact."""
     large = data.n > COUNTED_PEERS and data.n * len(data.test) > MOST
     return {ESTIMATED: ROWS} if large and config.evaluate_rows is None else {}
@@ -81,14 +86,14 @@ def estimated_scores(
     scores, distinct = np.empty(len(params)), np.unique(same)
     for begin in range(0, len(distinct), block):
         peers = distinct[begin : begin + block]
-        scores[peers] = scoring.rough_means(_select_params(params, peers))
+        scores[peers] = scoring.approximate_mean_scores(_select_params(params, peers))
     scores, whole, part = scores[same], float(ease.mean()), float(ease[chosen].mean())
     if part != 0 and math.isfinite(whole / part):
         scores *= whole / part
     return np.minimum(scores, 1.0) if classes > 0 else scores
 
 
-def estimated_consensus(state: PeerState, left: Sequence[int] = ()) -> float:
+def estimated_consensus_distance(state: PeerState, left: Sequence[int] = ()) -> float:
     """Return ``consensus_distance`` to five digits, in one pass in the state's dtype.
 
     Distances are measured from the average of a few peers to limit cancellation.

@@ -105,7 +105,7 @@ class ChocoSgd:
 
     def rate_for(self, size: int) -> float:
         """Return the consensus step size for a model with ``size`` parameters."""
-        return self.consensus_rate or self.compressor.cautious_rate(size)
+        return self.consensus_rate or self.compressor.conservative_consensus_step(size)
 
     def message_bytes(self, size: int, item_size: int) -> int:
         """Return a message's payload in bytes, including indices, seed or scale."""
@@ -135,7 +135,7 @@ class ChocoSgd:
         if config.local_layers:
             raise InvalidArgumentError(
                 "local_layers: must be empty for choco-sgd, which compresses whole "
-                f"models, got {validate.show(config.local_layers)}; use d-sgd"
+                f"models, got {validate.safe_repr(config.local_layers)}; use d-sgd"
             )
 
     def check_network(self, topology: Topology) -> None:
@@ -155,8 +155,8 @@ class ChocoSgd:
         if abs(topology.weights - topology.weights.T).max() > 1e-10:
             raise InvalidArgumentError(
                 "topology: must have symmetric weights for choco-sgd, got "
-                f"{validate.show(topology.name)}; use an undirected graph with the "
-                "default mixing, or push-sum"
+                f"{validate.safe_repr(topology.name)}; use an undirected graph with "
+                "the default mixing, or push-sum"
             )
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:

@@ -33,7 +33,7 @@ class Compressor(Protocol):
         """Return the bytes of one compressed vector of length ``size``."""
         ...
 
-    def cautious_rate(self, size: int) -> float:
+    def conservative_consensus_step(self, size: int) -> float:
         """Return a conservative consensus step size; empirical, not proven."""
         ...
 
@@ -46,18 +46,18 @@ class TopK:
 
     def __call__(self, rows: Tensor, draws: Draws) -> Tensor:
         """Return the rows with 0 for all other entries."""
-        k = _entries_to_send(self.share, rows.shape[1])
+        k = _num_entries_to_send(self.share, rows.shape[1])
         return _keep_only(rows, rows.abs().topk(k, dim=1, sorted=False).indices)
 
     def nbytes(self, size: int, item_size: int) -> int:
         """Count k values plus their indices or a mask, whichever is smaller."""
-        k = _entries_to_send(self.share, size)
+        k = _num_entries_to_send(self.share, size)
         places = 0 if k == size else min(k * (size - 1).bit_length(), size)
         return k * item_size + math.ceil(places / 8)
 
-    def cautious_rate(self, size: int) -> float:
+    def conservative_consensus_step(self, size: int) -> float:
         """Return about 1.5 times the fraction sent, and 1 without compression."""
-        share = _entries_to_send(self.share, size) / size
+        share = _num_entries_to_send(self.share, size) / size
         return 1.5 * share / (1 + 0.5 * share)
 
 
@@ -70,18 +70,18 @@ class RandomK:
     def __call__(self, rows: Tensor, draws: Draws) -> Tensor:
         """Return the rows with 0 for all other entries."""
         size = rows.shape[1]
-        k = _entries_to_send(self.share, size)
+        k = _num_entries_to_send(self.share, size)
         chosen = [rng.choice(size, k, replace=False, shuffle=False) for rng in draws()]
         return _keep_only(rows, to_device(np.stack(chosen), rows.device))
 
     def nbytes(self, size: int, item_size: int) -> int:
         """Count k values plus the seed from which receivers derive the indices."""
-        k = _entries_to_send(self.share, size)
+        k = _num_entries_to_send(self.share, size)
         return k * item_size + (0 if k == size else _SEED_BYTES)
 
-    def cautious_rate(self, size: int) -> float:
+    def conservative_consensus_step(self, size: int) -> float:
         """Return about half of omega, and 1 without compression."""
-        share = _entries_to_send(self.share, size) / size
+        share = _num_entries_to_send(self.share, size) / size
         return share / (2 - share)
 
 
@@ -117,7 +117,7 @@ class Qsgd:
         """Count the bits of every entry plus the norm."""
         return math.ceil(size * self.bits / 8) + item_size
 
-    def cautious_rate(self, size: int) -> float:
+    def conservative_consensus_step(self, size: int) -> float:
         """Return about half of omega, and 1 for fine levels."""
         return self._omega(size) / (2 - self._omega(size))
 
@@ -134,12 +134,12 @@ class Sign:
         """Count one bit per entry plus the scale."""
         return math.ceil(size / 8) + item_size
 
-    def cautious_rate(self, size: int) -> float:
+    def conservative_consensus_step(self, size: int) -> float:
         """Return the same step size for all model sizes."""
         return 0.3
 
 
-def _entries_to_send(share: float, size: int) -> int:
+def _num_entries_to_send(share: float, size: int) -> int:
     return max(1, round(share * size))
 
 

@@ -150,13 +150,13 @@ class DpGossip:
         """Take the private step (atc)."""
         if self.form == "cta":
             return None
-        return work.private_step(t, rows["params"])
+        return work.dp_sgd_step(t, rows["params"])
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
         """Add the private step computed from the unmixed parameters (cta)."""
         if self.form == "atc":
             return None
         local = old["params"].clone()
-        report = work.private_step(t, local)
+        report = work.dp_sgd_step(t, local)
         new["params"].add_(local.sub_(old["params"]))
         return report

@@ -22,7 +22,7 @@ from dfl_unlearn.topology.graph import TopologySchedule
 Gap = Literal[
     "trainer", "tracker", "noise", "steps", "updates", "lies", "weights", "averaging"
 ]
-"""The ways in which training can deviate from D-SGD; see ``theory_gaps``."""
+"""The ways in which training can deviate from D-SGD; see ``deviations_from_dsgd``."""
 
 _RELATIVES: dict[type, Gap] = {GradientTracking: "tracker", DpGossip: "noise"}
 
@@ -45,11 +45,11 @@ def theory_violation(training: Training, *, despite: tuple[Gap, ...] = ()) -> st
 
     The result is a phrase that follows "trained with", or "" if the run is covered.
     """
-    found = theory_gaps(training.config, training.schedule, training.model)
+    found = deviations_from_dsgd(training.config, training.schedule, training.model)
     return " and ".join(why for gap, why in found.items() if gap not in despite)
 
 
-def theory_gaps(
+def deviations_from_dsgd(
     config: SimulationConfig,
     network: TopologySchedule | None = None,
     model: FlatModel | None = None,

@@ -126,7 +126,7 @@ class ChunkWork(Protocol):
         """
         ...
 
-    def private_step(self, t: int, params: Tensor) -> Report:
+    def dp_sgd_step(self, t: int, params: Tensor) -> Report:
         """Take the single DP-SGD step of round t on ``params``, in place.
 
         Its parameters are the trainer's attribute ``private``, a ``PrivateSteps``.
@@ -145,7 +145,7 @@ class Trainer(Protocol):
     A trainer may also define any of the following:
 
     * ``private`` (``PrivateSteps``): its rounds spend privacy budget in the run's
-      ledger, and it trains only through ``ChunkWork.private_step``.
+      ledger, and it trains only through ``ChunkWork.dp_sgd_step``.
     * ``numbers``: names of the ``slots`` that are scalars, shape ``(k, 1)``.
     * ``network(topology)``: maps a round's topology to the ``Topology`` whose weights
       it mixes with. ``weight_policy="push_sum"`` then only makes senders keep

@@ -92,7 +92,7 @@ class PushSum:
         if config.local_layers:
             raise InvalidArgumentError(
                 "local_layers: must be empty for push-sum, whose mass is that of whole "
-                f"models, got {validate.show(config.local_layers)}; use d-sgd"
+                f"models, got {validate.safe_repr(config.local_layers)}; use d-sgd"
             )
 
     def network(self, topology: Topology) -> Topology:

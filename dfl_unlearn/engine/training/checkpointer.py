@@ -7,8 +7,8 @@ from typing import Protocol
 
 from dfl_unlearn._core.signals import StoppedError, pending_signal
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.rounds.history import Evaluated
-from dfl_unlearn.engine.training.progress import TrainingSnapshot
+from dfl_unlearn.engine.rounds.evaluation_history import Evaluated
+from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import ResourceError
 
 TakeSnapshot = Callable[[], TrainingSnapshot]
@@ -18,7 +18,7 @@ TakeSnapshot = Callable[[], TrainingSnapshot]
 class Checkpointer(Protocol):
     """Saves the progress of one training and decides when it must stop."""
 
-    def resume_hints(self) -> AbstractContextManager[None]:
+    def add_resume_hints_to_errors(self) -> AbstractContextManager[None]:
         """Return a context that adds resume instructions to errors of training."""
         ...
 
@@ -49,7 +49,7 @@ class NullCheckpointer:
         """Start the clock of ``max_wall_s``."""
         self._execution, self._began = execution, time.monotonic()
 
-    def resume_hints(self) -> AbstractContextManager[None]:
+    def add_resume_hints_to_errors(self) -> AbstractContextManager[None]:
         """Leave errors unchanged."""
         return nullcontext()
 

@@ -37,7 +37,7 @@ from dfl_unlearn.engine.rounds.objective import (
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.engine.training.protocol_timer import work_clock
+from dfl_unlearn.engine.training.protocol_timer import read_work_clock
 from dfl_unlearn.errors import ResourceError, UnsupportedModelError
 from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE
 from dfl_unlearn.models.curvature.lbfgs import quasi_newton_minimize
@@ -47,7 +47,10 @@ from dfl_unlearn.models.curvature.stored.kronecker_factors import (
     factor_dimensions,
     factor_sums,
 )
-from dfl_unlearn.models.curvature.stored.ridge import RidgeSums, check_range
+from dfl_unlearn.models.curvature.stored.ridge import (
+    RidgeSums,
+    check_samples_fit_exact_sums,
+)
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.ridge import RidgeHead
 
@@ -94,7 +97,9 @@ class Statistics:
                 )
         return None
 
-    def as_personal(self, state: PeerState, data: PeerData, member: int) -> Personal:
+    def to_personal_state(
+        self, state: PeerState, data: PeerData, member: int
+    ) -> Personal:
         """Convert to personal state; data common to all peers go to ``member``."""
         peer = member if self.holder is None else self.holder
         personal = {i: {_OWN: sums} for i, sums in self.own.items()}
@@ -139,18 +144,21 @@ def check_model(model: FlatModel) -> None:
         )
 
 
-def check_statistics(
+def check_statistics_storable(
     model: FlatModel, data: PeerData, config: SimulationConfig
 ) -> None:
     """Check that the statistics can be stored, before they are computed."""
     check_model(model)
     if statistics_kind(model) == "ridge":
-        check_range(data)
+        check_samples_fit_exact_sums(data)
     if statistics_kind(model) == "factors":
         check_layer_calls(model, data.store.inputs[:1], config.torch_dtype)
     if statistics_kind(model) != "hessian" or config.peer_weighting != "uniform":
         return
-    needed, budget = 8 * data.n * hessian.sums_size(model), config.record.memory_budget
+    needed, budget = (
+        8 * data.n * hessian.hessian_sums_length(model),
+        config.record.memory_budget,
+    )
     if needed > budget:
         raise ResourceError(
             f"record.memory_budget: must be at least {needed} for a Hessian at each "
@@ -169,7 +177,7 @@ def with_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
     member = int(run.topology.members[0])
     return replace(
         run,
-        personal=statistics.as_personal(run.state, run.data, member),
+        personal=statistics.to_personal_state(run.state, run.data, member),
         info={**run.info, PREPARATION: cost},
     )
 
@@ -182,7 +190,7 @@ def compute_statistics(
     ``sums`` are those of ``ridge-head``, if training has computed them. Returns the
     statistics and their cost, keyed by the field names of ``Cost``.
     """
-    began, transport = work_clock(), Transport(run.topology)
+    began, transport = read_work_clock(), Transport(run.topology)
     root, kind = int(run.topology.members[0]), statistics_kind(run.model)
     with limited_threads(run.config.threads):
         if kind == "ridge":
@@ -192,7 +200,7 @@ def compute_statistics(
             statistics = (
                 _hessian_statistics if kind == "hessian" else _kronecker_statistics
             )(run, transport)
-    log, each = transport.log, transport.log.computed(run.topology.n)
+    log, each = transport.log, transport.log.sample_gradients_per_peer(run.topology.n)
     pace = run.config.clock.pace(run.topology.n, run.rng)
     return statistics, {
         "messages": len(log),
@@ -200,12 +208,12 @@ def compute_statistics(
         "max_edge_bytes": log.max_edge_bytes(),
         "sample_gradients": round(float(each.sum())),
         "computing_peers": int((each > 0).sum()),
-        "wall_seconds": work_clock() - began,
+        "wall_seconds": read_work_clock() - began,
         "simulated_seconds": protocol_seconds(log, pace, samples=0, requester=root),
     }
 
 
-def label_draws(run: TrainedRun) -> Tensor:
+def label_sampling_uniforms(run: TrainedRun) -> Tensor:
     """Return the uniform numbers ``(R,)`` that sample the labels for the factors."""
     generator = run.rng.numpy("method", request="curvature")
     return torch.from_numpy(generator.random(len(run.data.store)))
@@ -237,7 +245,7 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
         most_steps=_MOST_STEPS,
         spend=summed,
     )
-    total = torch.zeros(hessian.sums_size(model), dtype=torch.float64)
+    total = torch.zeros(hessian.hessian_sums_length(model), dtype=torch.float64)
     maxima, own = torch.zeros(2, dtype=torch.float64), {}
     apart = run.config.peer_weighting == "uniform"  # otherwise all weights are equal
     for peer in np.flatnonzero(data.retained).tolist() if apart else [None]:
@@ -247,7 +255,11 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
         maxima = torch.maximum(maxima, largest)
         if peer is not None:
             own[peer] = sums
-    summed("hessian", len(total) + 2, objective.rows * hessian.sample_work(model))
+    summed(
+        "hessian",
+        len(total) + 2,
+        objective.rows * hessian.hessian_cost_per_sample(model),
+    )
     rounding = total.new_tensor([hessian.rounding_error_bound(model, len(data.store))])
     shared = {"point": theta, "sums": total, "maxima": maxima, "rounding": rounding}
     return Statistics(shared=shared, own=own)
@@ -256,7 +268,9 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
 def _kronecker_statistics(run: TrainedRun, transport: Transport) -> Statistics:
     weighting, theta = run.config.peer_weighting, run.state.mean()
     objective = network_objective(run.model, run.data, weighting)
-    found = factor_sums(objective, theta.to(run.config.torch_dtype), label_draws(run))
+    found = factor_sums(
+        objective, theta.to(run.config.torch_dtype), label_sampling_uniforms(run)
+    )
     transport.work(split_work_over_peers(found.work, run.data))
     root = int(run.topology.members[0])
     transport.all_reduce("kronecker factors", 8 * len(found.sums), root)

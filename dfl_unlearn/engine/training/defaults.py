@@ -16,10 +16,10 @@ from dfl_unlearn._core.limits import MAX_ROUNDS
 from dfl_unlearn.data.norm_bounds import squared_norm_bound
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.inputs import coerce_labels
+from dfl_unlearn.engine.match_inputs import coerce_labels
 from dfl_unlearn.engine.trainers.least_squares import config_for_model
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.models.ridge import RidgeHead
 
 FALL = ((0.4, 0.5), (0.55, 0.25), (0.7, 0.1), (0.85, 0.03))

@@ -12,16 +12,18 @@ from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import SAMPLE_BYTES
 from dfl_unlearn.engine.kernels.selection import resolve_kernel
-from dfl_unlearn.engine.rounds.local_training import resolve_chunk
+from dfl_unlearn.engine.rounds.local_training import resolve_chunk_size
 from dfl_unlearn.engine.rounds.shard import slot_names
-from dfl_unlearn.engine.scoring.per_sample import DEVICE_BYTES
+from dfl_unlearn.engine.scoring.batched_accuracy import DEVICE_BYTES
 from dfl_unlearn.models.flat import FlatModel
 
 Sizes = dict[str, tuple[int, str]]
 """Name of a part -> its size in bytes and how to reduce it."""
 
 
-def device_sizes(data: PeerData, model: FlatModel, config: SimulationConfig) -> Sizes:
+def gpu_memory_breakdown(
+    data: PeerData, model: FlatModel, config: SimulationConfig
+) -> Sizes:
     """Return the parts of the peak GPU memory."""
     state = data.n * model.size * config.item_size
     slots, mixed = len(slot_names(config)), len(config.trainer.mixed)
@@ -54,7 +56,7 @@ def _step_bytes(
     data: PeerData, model: FlatModel, config: SimulationConfig, one: int
 ) -> int:
     """Return the bytes of one step of a chunk: activations twice, and gradients."""
-    peers = min(resolve_chunk(config), data.n)
+    peers = min(resolve_chunk_size(config), data.n)
     rows = max_batch_size(data, config)
     inputs = math.prod(data.store.inputs.shape[1:]) * config.item_size
     if resolve_kernel(model, config) == "stacked":

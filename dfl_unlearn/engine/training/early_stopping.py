@@ -14,10 +14,10 @@ import numpy as np
 
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.engine.rounds.history import Evaluated
+from dfl_unlearn.engine.rounds.evaluation_history import Evaluated
 from dfl_unlearn.engine.training.checkpointer import NullCheckpointer, TakeSnapshot
 from dfl_unlearn.engine.training.loop import TrainingPlan, train
-from dfl_unlearn.engine.training.progress import TrainingSnapshot
+from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import InvalidArgumentError
 
 _log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class _BestRoundTracker(NullCheckpointer):
         super().after_round(done, rounds, seconds, snapshot)
 
 
-def with_fixed_rates(config: SimulationConfig) -> SimulationConfig:
+def with_fixed_lr_schedule(config: SimulationConfig) -> SimulationConfig:
     """Return a configuration whose learning rates do not depend on ``rounds``."""
     if config.local.lr_schedule != "cosine" or config.local.cosine_rounds:
         return config
@@ -77,7 +77,7 @@ def train_to_best_round(
             f"{config.patience}; give the data a test set"
         )
     tracker = _BestRoundTracker(plan.execution, config.patience)
-    config = with_fixed_rates(config)
+    config = with_fixed_lr_schedule(config)
     with contextlib.suppress(_PatienceExhaustedError):
         train(
             replace(plan, config=config),

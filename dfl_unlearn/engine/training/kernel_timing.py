@@ -88,7 +88,7 @@ def _time_kernel(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
             velocity = torch.zeros_like(params) if config.local.momentum else None
             began = time.perf_counter()
             if config.private is not None:
-                work.private_round(0, peers, params)
+                work.dp_sgd_round(0, peers, params)
             else:
                 work.round(0, peers, params, velocity)
             synchronize_device(device)

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.backend import Backend, glance
+from dfl_unlearn.engine.backend import Backend, peek_state
 from dfl_unlearn.engine.callbacks import (
     Callback,
     ProgressLog,
@@ -28,15 +28,15 @@ from dfl_unlearn.engine.failures.round_faults import FaultCounter
 from dfl_unlearn.engine.kernels.selection import select_kernel
 from dfl_unlearn.engine.messages.simulated_time import TrainingClock
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.gpu_rounds import GpuBackend
-from dfl_unlearn.engine.rounds.history import (
-    describe_arithmetic,
+from dfl_unlearn.engine.rounds.evaluation_history import (
+    describe_numerics,
     is_evaluation_due,
     rows_to_history,
     run_digest,
     scores_and_consensus,
     versions,
 )
+from dfl_unlearn.engine.rounds.gpu_rounds import GpuBackend
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.least_squares import (
     ClosedFormBackend,
@@ -44,23 +44,23 @@ from dfl_unlearn.engine.rounds.least_squares import (
     log_closed_form_round,
 )
 from dfl_unlearn.engine.rounds.objective import network_objective
-from dfl_unlearn.engine.rounds.recorder import Recorder
+from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.run import TrainedRun, continuation_config
-from dfl_unlearn.engine.scoring.sampled_estimate import describe_scoring
+from dfl_unlearn.engine.scoring.sampled_estimate import scoring_numerics_entries
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.checkpointer import Checkpointer, NullCheckpointer
 from dfl_unlearn.engine.training.curvature_statistics import with_statistics
 from dfl_unlearn.engine.training.divergence_warning import DivergenceMonitor
-from dfl_unlearn.engine.training.memory import training_memory
+from dfl_unlearn.engine.training.memory_estimate import training_memory
 from dfl_unlearn.engine.training.privacy_spending import (
     rng_after_request,
     spend_training_budget,
     with_allowed_record,
 )
-from dfl_unlearn.engine.training.progress import TrainingSnapshot
 from dfl_unlearn.engine.training.protocol_timer import untimed
+from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree, noise_self_check
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
@@ -136,8 +136,13 @@ def train(
     progress = ProgressLog(config.rounds, label=label) if shown else None
     hooks = [*callbacks, *([progress] if progress else [])]
     try:
-        with checkpointer.resume_hints(), limited_threads(named.blas_threads):
-            used = describe_arithmetic(model, named) | describe_scoring(data, config)
+        with (
+            checkpointer.add_resume_hints_to_errors(),
+            limited_threads(named.blas_threads),
+        ):
+            used = describe_numerics(model, named) | scoring_numerics_entries(
+                data, config
+            )
             used |= {**plan.arithmetic, "kernel": named.kernel}
             used = {key: value for key, value in used.items() if value is not None}
             setup = EngineSetup(
@@ -172,7 +177,7 @@ def train(
                         with untimed():
                             scores, consensus = scores_and_consensus(
                                 setup,
-                                glance(backend),
+                                peek_state(backend),
                                 arithmetic=used,
                                 left=topology.left,
                             )
@@ -251,7 +256,11 @@ def _count_sample_gradients(backend: Backend, setup: EngineSetup, done: int) -> 
         return backend.sample_gradients
     if done and is_closed_form(setup.config, 0):
         solving = round(
-            float(log_closed_form_round(setup).log.computed(setup.data.n).sum())
+            float(
+                log_closed_form_round(setup)
+                .log.sample_gradients_per_peer(setup.data.n)
+                .sum()
+            )
         )
         return solving + (done - 1) * samples_per_round(setup.data, setup.config)
     return done * samples_per_round(setup.data, setup.config)

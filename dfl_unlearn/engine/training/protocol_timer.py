@@ -8,12 +8,12 @@ from contextvars import ContextVar
 _OFFSET: ContextVar[float] = ContextVar("_OFFSET", default=0.0)
 
 
-def work_clock() -> float:
+def read_work_clock() -> float:
     """Return the clock's reading in seconds; only differences are meaningful."""
     return time.perf_counter() + _OFFSET.get()
 
 
-def count_seconds(seconds: float) -> None:
+def add_cached_work_seconds(seconds: float) -> None:
     """Advance the clock by the duration of work whose result was read from a cache."""
     _OFFSET.set(_OFFSET.get() + seconds)
 
@@ -21,8 +21,8 @@ def count_seconds(seconds: float) -> None:
 @contextmanager
 def untimed() -> Iterator[None]:
     """Stop the clock for a block."""
-    began = work_clock()
+    began = read_work_clock()
     try:
         yield
     finally:
-        count_seconds(began - work_clock())
+        add_cached_work_seconds(began - read_work_clock())

@@ -28,11 +28,11 @@ from dfl_unlearn.evaluation.audits.distinguishers import (
     AdversaryKnowledge,
     ErrorCount,
     Statistic,
-    count_errors,
+    count_distinguisher_errors,
 )
 from dfl_unlearn.evaluation.audits.epsilon_bounds import (
-    audit_ceiling,
     epsilon_lower_bound,
+    max_auditable_epsilon,
 )
 from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
 from dfl_unlearn.evaluation.audits.noise_checks import (
@@ -41,7 +41,6 @@ from dfl_unlearn.evaluation.audits.noise_checks import (
     measured_std,
 )
 from dfl_unlearn.evaluation.audits.one_run import one_run_audit
-from dfl_unlearn.evaluation.audits.references.certifiers import build_audit_experiment
 from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditExperiment,
     AuditSetting,
@@ -55,6 +54,9 @@ from dfl_unlearn.evaluation.audits.references.replicas import (
     progress_counter,
     replica_rng_trees,
     resolve_with_id,
+)
+from dfl_unlearn.evaluation.audits.references.select_reference import (
+    build_audit_experiment,
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
 from dfl_unlearn.rng import RngTree
@@ -117,7 +119,7 @@ def audit_epsilon(
         audit = _ManyRunAudit(
             setting, worlds, names, replicas, gamma, progress or no_progress
         )
-        return audit.result(noise_check)
+        return audit.run_all_stages(noise_check)
 
 
 class _ManyRunAudit:
@@ -149,7 +151,7 @@ class _ManyRunAudit:
         )
         self._seeds: list[str] = []
 
-    def result(self, noise_check: bool) -> AuditResult:
+    def run_all_stages(self, noise_check: bool) -> AuditResult:
         """Run all stages."""
         claim, worlds = self._worlds.claim, self._worlds
         trees = self._replica_rng_trees("unlearned", self._replicas)
@@ -214,7 +216,11 @@ class _ManyRunAudit:
         exact = copy.copy(self._worlds)
         exact.setting = in_float64(self._setting)
         rows = map_replicas(
-            "control without noise", exact.bare, params[:count], still, self._progress
+            "control without noise",
+            exact.bare,
+            params[:count],
+            still,
+            self._progress,
         )
         unlearned = exact.noised_release(rows, 0.0, still)
         others = [
@@ -244,7 +250,10 @@ class _ManyRunAudit:
         counted = self._replicas - self._replicas // 2
         gamma = self._gamma / len(self._names)
         for ratio in SHIFTS[:-1]:
-            if expected_bound(ratio, counted, claim.delta, gamma) > claim.epsilon:
+            if (
+                expected_epsilon_lower_bound(ratio, counted, claim.delta, gamma)
+                > claim.epsilon
+            ):
                 return ratio
         return SHIFTS[-1]
 
@@ -253,7 +262,8 @@ class _ManyRunAudit:
         gamma = self._gamma / len(self._names)
         half = min(_LEAST_CONTROL, self._replicas // 2)
         while half < self._replicas // 2 and (
-            audit_ceiling(half, half, claim.delta, gamma) < 1.1 * claim.epsilon + 0.2
+            max_auditable_epsilon(half, half, claim.delta, gamma)
+            < 1.1 * claim.epsilon + 0.2
         ):
             half = min(2 * half, self._replicas // 2)
         return 2 * half
@@ -270,7 +280,7 @@ class _ManyRunAudit:
     ) -> tuple[ErrorCount, int]:
         """Return the error count with the largest bound, and the number compared."""
         fitted, gamma = len(reference) // 2, self._gamma / len(self._names)
-        counts = count_errors(
+        counts = count_distinguisher_errors(
             self._known,
             reference,
             unlearned,
@@ -321,7 +331,9 @@ class _ManyRunAudit:
         return trees
 
 
-def expected_bound(shift: float, counted: int, delta: float, gamma: float) -> float:
+def expected_epsilon_lower_bound(
+    shift: float, counted: int, delta: float, gamma: float
+) -> float:
     """Return a pessimistic estimate of the bound for two shifted Gaussians.
 
     Both error counts are set two standard deviations above their expectation, and the

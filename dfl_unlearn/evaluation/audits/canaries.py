@@ -17,7 +17,7 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.fixed_points import retain_set_of
-from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.tracing.independent_trainings import train_replicas
 
 Canaries = Literal["none", "flipped", "aligned", "dirac"]
 CANARIES: tuple[Canaries, ...] = get_args(Canaries)

@@ -81,7 +81,7 @@ class ErrorCount:
 Score = Callable[[Tensor], Floats]
 
 
-def count_errors(
+def count_distinguisher_errors(
     known: AdversaryKnowledge,
     reference: Tensor,
     unlearned: Tensor,

@@ -66,7 +66,7 @@ def epsilon_lower_bound(
         >>> round(epsilon_lower_bound(10, 1000, 400, 1000, 1e-5, 0.05), 8)
         3.43602474
     """
-    _check_levels(delta, gamma)
+    _check_delta_and_gamma(delta, gamma)
     wrong = clopper_pearson_upper(false_positives, negatives, gamma / 2)
     missed = clopper_pearson_upper(false_negatives, positives, gamma / 2)
     return float(
@@ -74,7 +74,9 @@ def epsilon_lower_bound(
     )
 
 
-def audit_ceiling(negatives: int, positives: int, delta: float, gamma: float) -> float:
+def max_auditable_epsilon(
+    negatives: int, positives: int, delta: float, gamma: float
+) -> float:
     """Return the largest bound an audit of this size can give: that of zero errors.
 
     These replicas cannot refute an epsilon at or above it. The arguments are those of
@@ -124,7 +126,7 @@ def best_threshold(
     """
     from scipy.special import betainccinv
 
-    _check_levels(delta, gamma)
+    _check_delta_and_gamma(delta, gamma)
     reference, unlearned = _validated_scores(scores_reference, scores_unlearned)
     steps = np.unique(np.concatenate([reference, unlearned]))
     k, n = len(reference), len(unlearned)
@@ -183,8 +185,8 @@ def one_run_epsilon(
 ) -> float:
     """Return the one-run lower bound on epsilon for the inclusion of one sample.
 
-    A certificate for an entire forget set implies ``per_bit_claim`` for one sample:
-    compare with that pair, at its delta.
+    A certificate for an entire forget set implies ``per_sample_guarantee`` for one
+    sample: compare with that pair, at its delta.
 
     Args:
         canaries: Number m of samples, each included independently with probability 1/2.
@@ -202,7 +204,7 @@ def one_run_epsilon(
         3.46537635
     """
     _check_guesses(canaries, guesses, correct)
-    _check_levels(delta, gamma)
+    _check_delta_and_gamma(delta, gamma)
 
     def rejected(epsilon: float) -> bool:
         return one_run_p_value(canaries, guesses, correct, epsilon, delta) <= gamma
@@ -218,7 +220,7 @@ def one_run_epsilon(
     return low
 
 
-def per_bit_claim(epsilon: float, delta: float) -> tuple[float, float]:
+def per_sample_guarantee(epsilon: float, delta: float) -> tuple[float, float]:
     r"""Return the per-sample guarantee implied by a guarantee for a forget set.
 
     A certificate compares the release with one trained on *no* forget sample. Two
@@ -302,7 +304,7 @@ def _check_guesses(canaries: int, guesses: int, correct: int) -> None:
     validate.integer(at_least=0, at_most=guesses, correct=correct)
 
 
-def _check_levels(delta: float, gamma: float) -> None:
+def _check_delta_and_gamma(delta: float, gamma: float) -> None:
     _check_delta(delta)
     validate.number(above=0, below=1, gamma=gamma)
 

@@ -25,7 +25,6 @@ from dfl_unlearn.evaluation.audits.noise_checks import (
     largest_correlation,
     measured_std,
 )
-from dfl_unlearn.evaluation.audits.references.certifiers import build_audit_experiment
 from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditExperiment,
     ZeroNoiseTree,
@@ -36,6 +35,9 @@ from dfl_unlearn.evaluation.audits.references.replicas import (
     map_replicas,
     no_progress,
     replica_rng_trees,
+)
+from dfl_unlearn.evaluation.audits.references.select_reference import (
+    build_audit_experiment,
 )
 from dfl_unlearn.evaluation.audits.result import AuditResult
 from dfl_unlearn.rng import RngTree
@@ -85,7 +87,7 @@ def audit_noise_std(
             validate.integer(at_least=2, replicas=replicas)
             count = replicas
         trees = replica_rng_trees(run, "noise", count)
-        first, second = release_twice(worlds, protocol, trees, told)
+        first, second = release_for_two_requests(worlds, protocol, trees, told)
         trained = replica_rng_trees(run, "unlearned", min(_TRAINED, count))
         params = worlds.trained(trained)
         still = [ZeroNoiseTree(tree.seed) for tree in trained]
@@ -118,7 +120,7 @@ def _required_sample_size(sources: int, gamma: float) -> int:
     return max(ENOUGH, math.ceil(quantile**2 / (2 * TOLERANCE**2)))
 
 
-def release_twice(
+def release_for_two_requests(
     worlds: AuditExperiment,
     protocol: UnlearningProtocol,
     trees: Sequence[RngTree],
@@ -146,8 +148,9 @@ def find_noise_flaws(
 ) -> tuple[str, ...]:
     """Return a message for each way in which noise is wrongly shared or independent.
 
-    ``first`` and ``second`` come from ``release_twice``. ``sources`` is N, or 1 if all
-    peers share their noise. Independent noise is reported with probability ``gamma``.
+    ``first`` and ``second`` come from ``release_for_two_requests``. ``sources`` is N,
+    or 1 if all peers share their noise. Independent noise is reported with probability
+    ``gamma``.
     """
     found, level = [], gamma / 2
     rows, again = (x[:, :sources].numpy() for x in (first, second))

@@ -26,7 +26,6 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.canaries import Canaries, with_canaries
-from dfl_unlearn.evaluation.audits.references.certifiers import build_audit_experiment
 from dfl_unlearn.evaluation.audits.references.fixed_points import retain_set_of
 from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditExperiment,
@@ -36,10 +35,13 @@ from dfl_unlearn.evaluation.audits.references.noisy_fine_tune import (
     NoisyFineTuneExperiment,
 )
 from dfl_unlearn.evaluation.audits.references.replicas import resolve_with_id
+from dfl_unlearn.evaluation.audits.references.select_reference import (
+    build_audit_experiment,
+)
 from dfl_unlearn.evaluation.audits.result import AuditResult
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import versions
-from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.tracing.independent_trainings import train_replicas
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, protocols
 
 

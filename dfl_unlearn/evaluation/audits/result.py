@@ -20,10 +20,10 @@ from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
 from dfl_unlearn.accounting.ledger.entries import SCOPES, Scope
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
 from dfl_unlearn.evaluation.audits.epsilon_bounds import (
-    audit_ceiling,
     epsilon_lower_bound,
+    max_auditable_epsilon,
     one_run_epsilon,
-    per_bit_claim,
+    per_sample_guarantee,
 )
 from dfl_unlearn.evaluation.audits.noise_checks import ENOUGH, TOLERANCE
 
@@ -193,7 +193,7 @@ class AuditResult:
     def tested(self) -> tuple[float, float]:
         """The (epsilon, delta) under test; per sample for ``one-run``."""
         if self.test == "one-run":
-            return per_bit_claim(self.claim.epsilon, self.claim.delta)
+            return per_sample_guarantee(self.claim.epsilon, self.claim.delta)
         return self.claim.epsilon, self.claim.delta
 
     @property
@@ -251,7 +251,9 @@ class AuditResult:
 
     def __str__(self) -> str:
         """Return the audit as a block of text."""
-        return "\n".join(validate.clean(line) for line in self._format_lines())
+        return "\n".join(
+            validate.strip_control_chars(line) for line in self._format_lines()
+        )
 
     def to_json(self) -> str:
         """Return the fields, the verdict and ``format`` as one JSON object."""
@@ -271,7 +273,8 @@ class AuditResult:
         except SENSELESS as error:
             raise StoreCorruptError(
                 "audit.json: must be an audit of format 1, got: "
-                f"{validate.clean(str(error))[:200]}; restore it from a copy"
+                f"{validate.strip_control_chars(str(error))[:200]}; restore it from a "
+                "copy"
             ) from error
 
     def _compute_bounds(self) -> tuple[float, float]:
@@ -292,7 +295,7 @@ class AuditResult:
             delta = self.claim.delta
             return (
                 epsilon_lower_bound(wrong, n0, missed, n1, delta, gamma),
-                audit_ceiling(n0, n1, delta, gamma),
+                max_auditable_epsilon(n0, n1, delta, gamma),
             )
         if self.test == "noise":
             return 0.0, 0.0

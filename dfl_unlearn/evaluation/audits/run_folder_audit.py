@@ -14,7 +14,7 @@ from dfl_unlearn.evaluation.audits.audit import (
     one_run_audit,
 )
 from dfl_unlearn.evaluation.audits.references.replicas import Progress, no_progress
-from dfl_unlearn.evaluation.audits.storage import save_audit
+from dfl_unlearn.evaluation.audits.save_results import save_audit
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 

@@ -45,9 +45,9 @@ KEYS: tuple[Key, ...] = (
 
 FOLDS = 5
 REPEATS = 2
-"""Cross-validation repeats of the metrics; ``population_auc`` uses the paper's 10."""
+"""Cross-validation repeats; ``logistic_attack_auc`` defaults to the paper's 10."""
 UNDERSAMPLINGS = 5
-"""Non-member subsamples of the metrics; ``population_auc`` uses the paper's 100."""
+"""Non-member subsamples; ``logistic_attack_auc`` defaults to the paper's 100."""
 
 Floats = NDArray[np.float64]
 
@@ -122,12 +122,12 @@ def svc_efficacy(view: EvaluationView, key: Key = "confidence") -> Tensor:
 def mia_population_auc(view: EvaluationView) -> Tensor:
     """Membership inference AUC of a cross-validated population attack on the loss.
 
-    Attack (c); see ``population_auc``. It uses fewer repetitions than the paper. 0.5
-    means indistinguishable.
+    Attack (c); see ``logistic_attack_auc``. It uses fewer repetitions than the paper.
+    0.5 means indistinguishable.
     """
     rows = matched_nonmembers(view)
     inside, outside = view.losses(rows.members), view.losses(rows.others)
-    return _population_auc_per_peer(
+    return _logistic_attack_auc_per_peer(
         rows, inside.numpy()[..., None], outside.numpy()[..., None]
     )
 
@@ -154,12 +154,12 @@ def mia_update(view: EvaluationView) -> Tensor:
         ]
         return np.stack(found)[..., None]
 
-    return _population_auc_per_peer(
+    return _logistic_attack_auc_per_peer(
         rows, distances(rows.members), distances(rows.others)
     )
 
 
-def population_auc(
+def logistic_attack_auc(
     rows: MatchedSamples,
     members: Floats,
     others: Floats,
@@ -185,7 +185,9 @@ def population_auc(
             f"classes for a fitted attack, got {k}; use mia-loss-auc"
         )
     direction = (
-        _single_feature_direction if members.shape[1] == 1 else _fitted_direction
+        _single_feature_weight_sign
+        if members.shape[1] == 1
+        else _logistic_regression_weights
     )
     folds = min(FOLDS, k)
     areas = []
@@ -201,8 +203,8 @@ def population_auc(
     return float(np.mean(areas))
 
 
-def _single_feature_direction(members: Floats, others: Floats) -> Floats:
-    """Return the sign of the weight that ``_fitted_direction`` gives to one feature.
+def _single_feature_weight_sign(members: Floats, others: Floats) -> Floats:
+    """Return the sign of the logistic regression weight of a single feature.
 
     With balanced classes and zero weight, the best intercept is 0, and the loss
     decreases towards the side of the larger mean. By convexity that is the sign of the
@@ -212,7 +214,7 @@ def _single_feature_direction(members: Floats, others: Floats) -> Floats:
     return sign
 
 
-def _fitted_direction(members: Floats, others: Floats) -> Floats:
+def _logistic_regression_weights(members: Floats, others: Floats) -> Floats:
     """Return the weights of a logistic regression on standardized features, (d,)."""
     from sklearn.linear_model import LogisticRegression
 
@@ -225,12 +227,12 @@ def _fitted_direction(members: Floats, others: Floats) -> Floats:
     return weights
 
 
-def _population_auc_per_peer(
+def _logistic_attack_auc_per_peer(
     rows: MatchedSamples, members: Floats, others: Floats
 ) -> Tensor:
     """Return the AUC of attack (c) per peer, from features ``(N, k, d)``."""
     areas = [
-        population_auc(
+        logistic_attack_auc(
             rows, mine, theirs, repeats=REPEATS, undersamplings=UNDERSAMPLINGS
         )
         for mine, theirs in zip(members, others, strict=True)

@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.rounds.history import local_test_scores
+from dfl_unlearn.engine.rounds.evaluation_history import local_test_scores
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
 

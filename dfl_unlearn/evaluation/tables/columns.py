@@ -78,7 +78,7 @@ def validate_row(row: Mapping[str, Any]) -> dict[str, Any]:
         raise InvalidArgumentError(
             f"rows: every row must have exactly the columns {', '.join(COLUMNS)}, and "
             f"may have {', '.join(MORE_COLUMNS)}, got a difference in "
-            f"{validate.show(wrong)}"
+            f"{validate.safe_repr(wrong)}"
         )
     more = {}
     if len(row) > len(COLUMNS):
@@ -93,7 +93,7 @@ def validate_row(row: Mapping[str, Any]) -> dict[str, Any]:
     value = math.nan if row["value"] is None else row["value"]
     if isinstance(value, bool) or not isinstance(value, numbers.Real):
         raise InvalidTypeError(
-            f"value: must be a number or None, got {validate.show(value)}"
+            f"value: must be a number or None, got {validate.safe_repr(value)}"
         )
     integers = {c: int(row[c]) for c in INTEGER_COLUMNS}
     return {c: row[c] for c in COLUMNS} | integers | {"value": float(value)} | more

@@ -294,7 +294,7 @@ class ResultsTable:
 
 def escape_formula(text: str) -> str:
     """Escape spreadsheet formulas and remove control characters."""
-    text = validate.clean(text)
+    text = validate.strip_control_chars(text)
     return f"'{text}" if text.startswith(_FORMULA) else text
 
 
@@ -339,7 +339,7 @@ def _check_columns(columns: tuple[str, ...]) -> None:
         if column not in (*COLUMNS, *MORE_COLUMNS):
             raise InvalidArgumentError(
                 f"column: must be one of {', '.join((*COLUMNS, *MORE_COLUMNS))}, "
-                f"got {validate.show(column)}"
+                f"got {validate.safe_repr(column)}"
             )
 
 
@@ -395,7 +395,7 @@ def _ambiguous_rows_message(rows: "pd.DataFrame") -> str:
     same = ["metric", "world", "protocol", "request", "seed", "peer", "case"]
     alike = (rows[same] == first[same]).all(axis=1)
     values = " and ".join(f"{value:.6g}" for value in rows[alike]["value"][:2])
-    about = validate.clean(
+    about = validate.strip_control_chars(
         f"{first['metric']} {first['world']} {first['protocol']}, request "
         f"{first['request'] or '-'}, seed {first['seed']}"
     )

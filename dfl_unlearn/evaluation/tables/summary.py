@@ -69,23 +69,25 @@ class Summary:
         named = f"request {self.request}" if self.request else ""
         protocol = f"{self.protocol} {self.settings}".strip()
         parts = (self.case, protocol, named, f"seed {self.seed}")
-        return validate.clean(", ".join(part for part in parts if part))
+        return validate.strip_control_chars(", ".join(part for part in parts if part))
 
     def texts(self) -> tuple[str, ...]:
         """Return the formatted cells: name, set, five values, unit and note."""
         worst = _format_value(self.worst, self.unit)
         if self.worst is not None:
             named = f" {self.worst_name}" if self.worst_name else ""
-            worst += validate.clean(f" (peer {self.worst_peer}{named})")
+            worst += validate.strip_control_chars(f" (peer {self.worst_peer}{named})")
         return (
-            validate.clean(self.metric),
-            validate.clean(self.set),
+            validate.strip_control_chars(self.metric),
+            validate.strip_control_chars(self.set),
             _format_value(self.before, self.unit),
             _format_value(self.after, self.unit),
             _format_value(self.reference, self.unit),
             worst,
             _format_value(self.spread, self.unit),
-            validate.clean(f"{self.unit}; {self.note}" if self.note else self.unit),
+            validate.strip_control_chars(
+                f"{self.unit}; {self.note}" if self.note else self.unit
+            ),
         )
 
 

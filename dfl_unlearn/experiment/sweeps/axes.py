@@ -12,7 +12,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any, Literal
 
-from dfl_unlearn._core.validate import integer, number, one_of, show
+from dfl_unlearn._core.validate import integer, number, one_of, safe_repr
 from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.rng import RngTree
 
@@ -46,14 +46,17 @@ def swept_fields(axis: str) -> tuple[tuple[str, ...], ...]:
         if not all(keys):
             raise ConfigError(
                 "axes: must be dotted fields, e.g. training.rounds, got "
-                f"{show(axis)}; separate fields that vary together by commas"
+                f"{safe_repr(axis)}; separate fields that vary together by commas"
             )
         if keys[0] in _NOT_AXES:
             raise ConfigError(
-                f"axes: {show(axis)} cannot vary: {_NOT_AXES[keys[0]]}, got an axis"
+                f"axes: {safe_repr(axis)} cannot vary: {_NOT_AXES[keys[0]]}, got an "
+                "axis"
             )
     if len(set(found)) != len(found):
-        raise ConfigError(f"axes: must name a field once, got {show(axis)}; drop one")
+        raise ConfigError(
+            f"axes: must name a field once, got {safe_repr(axis)}; drop one"
+        )
     return found
 
 
@@ -63,7 +66,7 @@ def check_axes(axes: Mapping[str, Any], mode: Mode, samples: int | None) -> None
     if (mode == "random") != (samples is not None):
         raise ConfigError(
             f"samples: must be given for mode 'random' and left out otherwise, got "
-            f"{show(samples)} for {mode!r}"
+            f"{safe_repr(samples)} for {mode!r}"
         )
     if samples is not None:
         integer(error=ConfigError, at_least=1, at_most=MAX_CASES, samples=samples)
@@ -73,7 +76,7 @@ def check_axes(axes: Mapping[str, Any], mode: Mode, samples: int | None) -> None
             if keys in known:
                 raise ConfigError(
                     f"axes: {'.'.join(keys)} must vary once, got it in "
-                    f"{show(known[keys])} and in {show(axis)}; drop one"
+                    f"{safe_repr(known[keys])} and in {safe_repr(axis)}; drop one"
                 )
             known[keys] = axis
         _check_values(axis, values, mode)
@@ -99,17 +102,17 @@ def _check_values(axis: str, values: Any, mode: Mode) -> None:
     if not isinstance(values, list) or not values:
         ranged = " or a table {low, high, log}" if mode == "random" else ""
         raise ConfigError(
-            f"axes: {show(axis)} must have a list of values{ranged}, got "
-            f"{show(values)}; write a single value as a list of one"
+            f"axes: {safe_repr(axis)} must have a list of values{ranged}, got "
+            f"{safe_repr(values)}; write a single value as a list of one"
         )
 
 
 def _check_range(axis: str, bounds: Mapping[str, Any]) -> None:
     if not {"low", "high"} <= bounds.keys() <= _RANGE:
         raise ConfigError(
-            f"axes: the range of {show(axis)} must have low and high, and may have "
-            f"log, got {', '.join(map(str, bounds)) or 'nothing'}; give choices as a "
-            "list"
+            f"axes: the range of {safe_repr(axis)} must have low and high, and may "
+            f"have log, got {', '.join(map(str, bounds)) or 'nothing'}; give choices "
+            "as a list"
         )
     low, high, log = bounds["low"], bounds["high"], bounds.get("log", False)
     for name, bound in (("low", low), ("high", high)):
@@ -119,11 +122,13 @@ def _check_range(axis: str, bounds: Mapping[str, Any]) -> None:
     number(error=ConfigError, **{f"{axis}: low": low})
     number(error=ConfigError, above=low, **{f"{axis}: high": high})
     if not isinstance(log, bool):
-        raise ConfigError(f"axes: {axis}: log must be true or false, got {show(log)}")
+        raise ConfigError(
+            f"axes: {axis}: log must be true or false, got {safe_repr(log)}"
+        )
     if log and low <= 0:
         raise ConfigError(
-            f"axes: {axis}: low must be > 0 with log, got {show(low)}; raise it or "
-            "drop log"
+            f"axes: {axis}: low must be > 0 with log, got {safe_repr(low)}; raise it "
+            "or drop log"
         )
 
 

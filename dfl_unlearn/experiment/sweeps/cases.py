@@ -19,15 +19,15 @@ from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import ConfigMismatchError, InputFileError
 from dfl_unlearn.experiment import (
     Experiment,
-    read_experiment,
+    experiment_from_dict,
     resume_experiment,
     run_experiment,
 )
-from dfl_unlearn.experiment.sweeps.plan import name_of_config
-from dfl_unlearn.experiment.trials import Refusal
+from dfl_unlearn.experiment.run_unlearning import Refusal
+from dfl_unlearn.experiment.sweeps.plan import case_name_of_config
 from dfl_unlearn.reporting.results.sweep import CASE
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.training_cache.index import TrainingIndex
+from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 
 _log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ def run_case(
     """
     began, folder = time.monotonic(), Path(place)
     if not isinstance(config, Experiment):
-        config = read_experiment(config, CASE)
+        config = experiment_from_dict(config, CASE)
     refusals: list[Refusal] = []
     index = None if sharing is None else TrainingIndex(**sharing)
     if may_have_lost_writes(folder) and (aside := quarantine_folder(folder)):
@@ -63,7 +63,7 @@ def run_case(
         )
     with limited_threads(1), _log_warnings(), defer_flushes(folder):
         if (folder / "config.json").is_file():
-            check_case(folder)
+            check_case_folder(folder)
             run, *_ = resume_experiment(
                 folder,
                 execution=config.execution,
@@ -72,7 +72,7 @@ def run_case(
                 index=index,
             )
         else:
-            _remove_stub(folder)
+            _remove_unstarted_case(folder)
             run, *_ = run_experiment(
                 config,
                 folder.parent,
@@ -99,11 +99,11 @@ def run_case(
     )
 
 
-def check_case(folder: Path) -> None:
+def check_case_folder(folder: Path) -> None:
     """Check that a case's folder holds the experiment that it is named after."""
     place = folder / "config.json"
     try:
-        found = name_of_config(from_json(place.read_text("utf-8")))
+        found = case_name_of_config(from_json(place.read_text("utf-8")))
     except (OSError, ValueError, AttributeError) as error:
         raise ConfigMismatchError(
             f"{place}: must be the configuration of case {folder.name}, got nothing "
@@ -117,7 +117,7 @@ def check_case(folder: Path) -> None:
         )
 
 
-def _remove_stub(folder: Path) -> None:
+def _remove_unstarted_case(folder: Path) -> None:
     """Remove the remains of a case that was killed before it started."""
     if not folder.is_dir():
         return

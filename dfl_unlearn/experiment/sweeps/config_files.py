@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.config_file import parse_override, read_config_file
 from dfl_unlearn.errors import ConfigError
-from dfl_unlearn.experiment import override
+from dfl_unlearn.experiment import set_nested_value
 from dfl_unlearn.experiment.sweeps.axes import Mode, split_values, to_json_value
 from dfl_unlearn.experiment.sweeps.plan import Sweep
 
@@ -64,17 +64,18 @@ def load_sweep(
     given = table.pop("sweep", {})
     if not isinstance(given, Mapping):
         raise ConfigError(
-            f"{where}: sweep must be a table, got {validate.show(given)}; write [sweep]"
+            f"{where}: sweep must be a table, got {validate.safe_repr(given)}; write "
+            "[sweep]"
         )
     axes = given.get("axes", {})
     if not isinstance(axes, Mapping):
         raise ConfigError(
             f"{where}: sweep.axes must be a table of lists, got "
-            f"{validate.show(axes)}; write [sweep.axes] with quoted dotted keys"
+            f"{validate.safe_repr(axes)}; write [sweep.axes] with quoted dotted keys"
         )
     axes = _flatten_axes(axes)
     rest = {key: value for key, value in given.items() if key != "axes"}
-    section = read_strict(SweepSection, rest, where, path="sweep")
+    section = parse_dataclass_strict(SweepSection, rest, where, path="sweep")
     mode = section.mode if mode is None else mode
     for text in overrides:
         _apply_override(table, axes, text, mode)
@@ -115,7 +116,7 @@ def _apply_override(
     axis = ",".join(field.strip() for field in key.split(","))
     if not equals or not axis:
         raise ConfigError(
-            f"{validate.show(text)}: must look like key=value or key=a,b,c, e.g. "
+            f"{validate.safe_repr(text)}: must look like key=value or key=a,b,c, e.g. "
             "unlearning.0.epsilon=0.5,1.0"
         )
     fields = axis.split(",")
@@ -127,4 +128,4 @@ def _apply_override(
     axes.pop(axis, None)
     for name in fields:
         keys, _ = parse_override(f"{name}=0")
-        override(table, keys, to_json_value(values[0]))
+        set_nested_value(table, keys, to_json_value(values[0]))

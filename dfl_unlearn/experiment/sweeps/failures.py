@@ -33,7 +33,7 @@ class Failure:
     def __str__(self) -> str:
         """Return case and reason in one line."""
         first = self.message.split("\n")[0]
-        return validate.clean(f"{self.case}: {self.error}: {first}")
+        return validate.strip_control_chars(f"{self.case}: {self.error}: {first}")
 
 
 def write_failure(lines: ChecksummedLog, failure: Failure) -> None:

@@ -10,7 +10,12 @@ from typing import Any, NamedTuple
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stored_fields import drop_legacy_options
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
-from dfl_unlearn.experiment import Experiment, override, read_experiment, to_config
+from dfl_unlearn.experiment import (
+    Experiment,
+    experiment_from_dict,
+    set_nested_value,
+    to_config,
+)
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.experiment.sweeps.axes import (
     MAX_CASES,
@@ -45,7 +50,7 @@ class PlannedCase(NamedTuple):
         said = [f"{axis}={_format_value(value)}" for axis, value in self.point.items()]
         text = " ".join(said)
         text = text if len(text) <= 280 else f"{text[:277]}..."
-        return validate.clean(f"{text} seed={self.seed}".strip())
+        return validate.strip_control_chars(f"{text} seed={self.seed}".strip())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,7 +108,7 @@ class Sweep:
             )
         if len(set(self.seeds)) != len(self.seeds):
             raise ConfigError(
-                f"seeds: must differ, got {validate.show(list(self.seeds))}; a "
+                f"seeds: must differ, got {validate.safe_repr(list(self.seeds))}; a "
                 "replicate with the same seed is the same run"
             )
 
@@ -177,10 +182,10 @@ class Sweep:
 
 def case_name(experiment: Experiment) -> str:
     """Return the first 12 hex digits of the hash of all result-relevant settings."""
-    return name_of_config(to_config(experiment))
+    return case_name_of_config(to_config(experiment))
 
 
-def name_of_config(config: Mapping[str, Any]) -> str:
+def case_name_of_config(config: Mapping[str, Any]) -> str:
     """Return the case name of a resolved configuration, e.g. a ``config.json``."""
     hashed = {k: v for k, v in config.items() if k not in _NOT_HASHED}
     kinds = {"topology": "GraphForm", "data": f"datasets {config['data'].get('use')}"}
@@ -198,7 +203,7 @@ def _build_experiment(
     table: dict[str, Any] = {**deepcopy(dict(base)), "seed": seed}
     wanted = [(keys, v) for axis, v in point.items() for keys in swept_fields(axis)]
     for keys, value in wanted:
-        override(table, keys, deepcopy(value))
+        set_nested_value(table, keys, deepcopy(value))
     for keys, value in wanted:
         refined = any(other[: len(keys)] == keys != other for other, _ in wanted)
         if not refined and _lookup(table, keys) != value:
@@ -210,7 +215,7 @@ def _build_experiment(
         table["unlearning"] = [
             fill_omitted_fields(f, earlier_defaults=True) for f in forms
         ]
-    return read_experiment(table)
+    return experiment_from_dict(table)
 
 
 def _lookup(table: Any, keys: Sequence[str]) -> Any:
@@ -245,7 +250,7 @@ def _format_value(value: Any) -> str:
     try:
         return str(shown(value))
     except ValueError:  # integers beyond Python's limit for decimal conversion
-        return validate.show(value)
+        return validate.safe_repr(value)
 
 
 def _format_errors(errors: Mapping[str, Sequence[str]]) -> str:

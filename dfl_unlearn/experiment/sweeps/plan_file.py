@@ -16,12 +16,12 @@ from dfl_unlearn.errors import (
     UnsafeFormatError,
 )
 from dfl_unlearn.experiment import FORMAT as STORED
-from dfl_unlearn.experiment import read_experiment, to_config
+from dfl_unlearn.experiment import experiment_from_dict, to_config
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.reporting.results.sweep import PLAN, shown
 from dfl_unlearn.reporting.results.sweep_cases import PLAN_FORMAT, read_plan
-from dfl_unlearn.simulation.training_cache.index import INDEX
+from dfl_unlearn.simulation.training_cache.shared_training_index import INDEX
 
 
 def with_folder_defaults(root: Path, sweep: Sweep) -> Sweep:
@@ -35,11 +35,11 @@ def with_folder_defaults(root: Path, sweep: Sweep) -> Sweep:
     return replace(sweep, base={"format": STORED, **sweep.tables})
 
 
-def stored_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]:
+def serialize_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]:
     """Serialize for ``sweep.json``; a ``base`` valid on its own gets all defaults."""
     base = sweep.tables
     with suppress(DflUnlearnError):  # the axes may supply what the base lacks
-        base = to_json_value(to_config(read_experiment(base)))
+        base = to_json_value(to_config(experiment_from_dict(base)))
     plan = {
         "format": PLAN_FORMAT,
         "name": sweep.name,
@@ -64,7 +64,7 @@ def write_plan(root: Path, plan: Mapping[str, Any]) -> None:
         write_file(place, text)
 
 
-def check_plan(root: Path, plan: Mapping[str, Any]) -> None:
+def check_folder_matches_plan(root: Path, plan: Mapping[str, Any]) -> None:
     """Check that a folder is new, empty, or holds a subset of this sweep.
 
     Raises:
@@ -96,7 +96,7 @@ def check_plan(root: Path, plan: Mapping[str, Any]) -> None:
         + [f"seed={gone[0]['seed']}"]
     )
     raise ConfigMismatchError(
-        validate.clean(
+        validate.strip_control_chars(
             f"{root}: must be this sweep's folder or a new one, got another sweep: "
             f"{len(gone)} of its {len(old['cases'])} cases are not in this one, the "
             f"first is {first}; {'; '.join(_differences(old, plan))}. Values or seeds "

@@ -14,12 +14,12 @@ from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.filesystem import open_file
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
-from dfl_unlearn.experiment.sweeps.cases import check_case, run_case
+from dfl_unlearn.experiment.sweeps.cases import check_case_folder, run_case
 from dfl_unlearn.experiment.sweeps.failures import describe_error, write_failure
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import (
-    check_plan,
-    stored_plan,
+    check_folder_matches_plan,
+    serialize_plan,
     with_folder_defaults,
     write_plan,
 )
@@ -32,11 +32,13 @@ from dfl_unlearn.experiment.sweeps.process_pool import (
 )
 from dfl_unlearn.experiment.sweeps.progress import SweepProgress
 from dfl_unlearn.reporting.results.sweep import CASES, FAILURES, Case, SweepView
-from dfl_unlearn.reporting.results.sweep_protocols import read_attempts
-from dfl_unlearn.reporting.results.sweep_rows import CaseRows
+from dfl_unlearn.reporting.results.sweep_metrics_reader import CaseRows
+from dfl_unlearn.reporting.results.sweep_protocol_labels import read_attempts
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.training_cache.index import sibling_case_folders
-from dfl_unlearn.simulation.training_cache.training_key import new_occasion
+from dfl_unlearn.simulation.training_cache.shared_training_index import (
+    sibling_case_folders,
+)
+from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
 
 
 def run_sweep(
@@ -98,13 +100,13 @@ def run_sweep(
     root = Path(folder)
     sweep = with_folder_defaults(root, sweep)
     cases = sweep.cases(pages=pages)
-    plan = stored_plan(sweep, cases)
-    check_plan(root, plan)
+    plan = serialize_plan(sweep, cases)
+    check_folder_matches_plan(root, plan)
     make_folder(root / CASES)
     _make_lock(root / "lock")
     held = RunFolder(root)
     with held.locked():
-        check_plan(root, plan)
+        check_folder_matches_plan(root, plan)
         write_plan(root, plan)
         failures = ChecksummedLog(root / FAILURES, held.locked)
         before = {case.name: case for case in SweepView.open(root).cases}
@@ -112,16 +114,16 @@ def run_sweep(
         left = [c for c in cases if before[c.name].status not in skipped]
         done = [case for case in before.values() if case.status == "done"]
         for case in done:
-            check_case(case.folder)
+            check_case_folder(case.folder)
         place = held.root / CASES
         sharing = None
         if share:
             sharing = {
                 "cases": str(place),
                 "others": sibling_case_folders(place),
-                "occasion": new_occasion(),
+                "occasion": new_cache_session_id(),
             }
-            left = _trainings_first(left) if jobs > 1 else left
+            left = _distinct_trainings_first(left) if jobs > 1 else left
 
         def task_of(case: PlannedCase) -> dict[str, Any]:
             return {
@@ -148,7 +150,7 @@ def run_sweep(
                     if ended.failure is not None:
                         write_failure(failures, ended.failure)
                     else:  # while the workers run the next cases
-                        _read_ahead(before[ended.case.name], ahead)
+                        _prefetch_case_rows(before[ended.case.name], ahead)
                     bar.count_case(ended.seconds, failed=ended.failure is not None)
         finally:
             bar.close()
@@ -157,13 +159,13 @@ def run_sweep(
     return view.table
 
 
-def _read_ahead(case: Case, ahead: dict[str, CaseRows]) -> None:
+def _prefetch_case_rows(case: Case, ahead: dict[str, CaseRows]) -> None:
     """Prefetch a case's rows; corruption is reported at the end, not here."""
     with suppress(DflUnlearnError):
         ahead[case.name] = CaseRows.read(case, read_attempts(case))
 
 
-def _trainings_first(cases: Sequence[PlannedCase]) -> list[PlannedCase]:
+def _distinct_trainings_first(cases: Sequence[PlannedCase]) -> list[PlannedCase]:
     """Put one case of each distinct training first, so that few workers must wait."""
     first: dict[str, PlannedCase] = {}
     later = []

@@ -33,7 +33,7 @@ class SurrogateTree:
     fidelity: float
 
 
-def tree_nodes(graph: GraphData) -> NDArray[np.int64]:
+def nodes_for_tree_fit(graph: GraphData) -> NDArray[np.int64]:
     """Return the nodes that a tree is fitted to, in ascending order.
 
     These are all live nodes, subsampled evenly to at most 5,000.
@@ -84,7 +84,7 @@ def fit_surrogate_tree(
     return SurrogateTree(rules=dict(covered), fidelity=fidelity)
 
 
-def rule_shift(one: SurrogateTree, other: SurrogateTree) -> float:
+def rule_jaccard_distance(one: SurrogateTree, other: SurrogateTree) -> float:
     """Return the weighted Jaccard distance between the rules of two trees."""
     named = set(one.rules) | set(other.rules)
     pairs = [(one.rules.get(r, 0.0), other.rules.get(r, 0.0)) for r in named]

@@ -17,15 +17,15 @@ from dfl_unlearn.graph.evidence.explain import Explanation
 _EXACT_NODES = 8
 
 
-def anchored_distance(one: Explanation, other: Explanation) -> int:
+def node_aligned_edit_distance(one: Explanation, other: Explanation) -> int:
     """Return the number of nodes and edges that two explanations do not share."""
     return len(one.nodes ^ other.nodes) + len(one.edges ^ other.edges)
 
 
-def normalized_anchored_distance(one: Explanation, other: Explanation) -> float:
+def normalized_aligned_distance(one: Explanation, other: Explanation) -> float:
     """Return the anchored distance divided by the total size of both, in [0, 1]."""
     sizes = (len(e.nodes) + len(e.edges) for e in (one, other))
-    return anchored_distance(one, other) / sum(sizes)
+    return node_aligned_edit_distance(one, other) / sum(sizes)
 
 
 @dataclass(frozen=True, kw_only=True)

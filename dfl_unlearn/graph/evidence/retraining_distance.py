@@ -30,8 +30,8 @@ from numpy.typing import NDArray
 from scipy.sparse.csgraph import connected_components
 
 from dfl_unlearn.graph.data import GraphData
-from dfl_unlearn.graph.evidence.edit_distance import normalized_anchored_distance
-from dfl_unlearn.graph.evidence.predictions import Array, ModelEvidence
+from dfl_unlearn.graph.evidence.edit_distance import normalized_aligned_distance
+from dfl_unlearn.graph.evidence.outputs_and_explanations import Array, ModelEvidence
 
 MEASURES = {
     "residual-attribution": "fraction of the total attribution on the forget set",
@@ -114,7 +114,7 @@ def _distance_functions(references: list[ModelEvidence]) -> dict[str, Distance]:
     def explained(one: ModelEvidence, other: ModelEvidence) -> float:
         pairs = list(zip(one.explanations, other.explanations, strict=True))
         return float(
-            np.mean([normalized_anchored_distance(*pair) for pair in pairs] or [0.0])
+            np.mean([normalized_aligned_distance(*pair) for pair in pairs] or [0.0])
         )
 
     return {

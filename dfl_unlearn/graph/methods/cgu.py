@@ -6,7 +6,7 @@ trained by ``graph.networks.logistic``; the guarantee is that of
 retraining would, whereas the paper keeps the training noise (two models with the same
 noise reveal their difference); more steps are taken if one is not enough; the budget is
 compared with the actual residual gradient, not with the paper's bound on it
-(``OneVsRestObjective.error_bound``); the noise covers all classes jointly.
+(``OneVsRestObjective.gradient_residual_bound``); the noise covers all classes jointly.
 """
 
 from dataclasses import dataclass, field

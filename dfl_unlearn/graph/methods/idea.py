@@ -3,8 +3,8 @@
 Dong et al. (2024), *IDEA: a flexible framework of certified unlearning for graph neural
 networks*. The step is that of ``graph.steps.influence_step``. Deviation: the noise is
 calibrated to a public bound on the *measured* distance to the retrained minimum. The
-paper's bound (proposition 3, ``paper_bound``) is valid but larger than that of doing
-nothing: 0.20 against 16 on the karate club.
+paper's bound (proposition 3, ``paper_distance_bound``) is valid but larger than that of
+doing nothing: 0.20 against 16 on the karate club.
 """
 
 import math
@@ -19,12 +19,12 @@ from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.steps.influence_step import (
     InfluenceStep,
-    residual_bound,
+    distance_to_minimizer_bound,
     take_influence_step,
 )
 from dfl_unlearn.graph.steps.output_perturbation import (
     Claim,
-    measured_distance,
+    measured_distance_assumption,
     release_with_certificate,
 )
 from dfl_unlearn.rng import RngTree
@@ -78,7 +78,7 @@ class Idea:
             claims
             and self.step.gradient == "full"
             and steps < self.most_steps
-            and residual_bound(task, params) > self.release.cap  # type: ignore[union-attr]
+            and distance_to_minimizer_bound(task, params) > self.release.cap  # type: ignore[union-attr]
         ):
             more = take_influence_step(self.step, replace(task, params=params))
             params, steps = more.params, steps + 1
@@ -98,7 +98,7 @@ class Idea:
                 name, self.release, task, params, rng
             )
             info |= measured
-            distance = measured_distance(float(measured["distance_bound"]))
+            distance = measured_distance_assumption(float(measured["distance_bound"]))
             evidence = Evidence.of(name, task.request.request_id, (distance,))
         elif self.release is not None:
             notes = (_NOT_CONVEX,)
@@ -117,7 +117,7 @@ class Idea:
         )
 
 
-def paper_bound(
+def paper_distance_bound(
     *,
     lipschitz: float,
     convexity: float,

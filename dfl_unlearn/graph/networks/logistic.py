@@ -23,7 +23,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.errors import SolverNotConvergedError
 from dfl_unlearn.graph.data import Mask
 from dfl_unlearn.graph.networks.models import GraphModel
-from dfl_unlearn.graph.networks.ridge import head_params, last_layer_inputs
+from dfl_unlearn.graph.networks.ridge import last_layer_inputs, params_with_head
 from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
 from dfl_unlearn.rng import RngTree
 
@@ -58,7 +58,7 @@ class Logistic:
         noise = torch.from_numpy(drawn)
         objective = OneVsRestObjective.of(model, model.graph.train, self.penalty, noise)
         weights = objective.minimum()
-        return head_params(model, weights.numpy()), {"noise": noise}
+        return params_with_head(model, weights.numpy()), {"noise": noise}
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -93,7 +93,7 @@ class OneVsRestObjective:
         )
 
     @cached_property
-    def largest_row(self) -> float:
+    def max_row_norm(self) -> float:
         """The largest norm of a row."""
         return float(torch.linalg.vector_norm(self.rows, dim=1).max())
 
@@ -144,7 +144,7 @@ class OneVsRestObjective:
             f"{self.penalty / len(self.rows):g} and a gradient of {norm:.3g}; raise it"
         )
 
-    def error_bound(self, move: Tensor) -> float:
+    def gradient_residual_bound(self, move: Tensor) -> float:
         """Return the papers' bound on the gradient after one exact Newton step.
 
         It is ``1/4 |Z| |D| |Z D|`` for a class whose weights move by D [code], if rows
@@ -154,7 +154,7 @@ class OneVsRestObjective:
         spectral = float(torch.linalg.matrix_norm(self.rows, ord=2))
         lengths = torch.linalg.vector_norm(move, dim=0)
         seen = torch.linalg.vector_norm(self.rows @ move, dim=0)
-        longest = max(1.0, self.largest_row)
+        longest = max(1.0, self.max_row_norm)
         return float((lengths * seen).norm()) * spectral * longest / 4
 
 

@@ -154,7 +154,7 @@ def named_backbone(backbone: Backbone | str) -> Backbone:
     if backbone not in BACKBONES:
         raise UnknownNameError(
             f"backbone: must be one of {', '.join(BACKBONES)}, got "
-            f"{validate.show(backbone)}"
+            f"{validate.safe_repr(backbone)}"
         )
     return BACKBONES[backbone]()
 

@@ -58,8 +58,8 @@ class Ridge:
     def params(
         self, model: GraphModel, solution: Array, params: Tensor | None = None
     ) -> Tensor:
-        """Return parameters with a solution as last layer; see ``head_params``."""
-        return head_params(model, self.temperature * solution, params)
+        """Return parameters with a solution as last layer; see ``params_with_head``."""
+        return params_with_head(model, self.temperature * solution, params)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -81,7 +81,7 @@ class RidgeState:
             return self.inverse @ self.cross
         return np.asarray(cho_solve(self._cholesky_factor(), self.cross))
 
-    def changed(
+    def with_rows_replaced(
         self, out: tuple[Array, Array], into: tuple[Array, Array]
     ) -> "RidgeState":
         """Return the state after removing the rows ``out`` and adding ``into``.
@@ -190,7 +190,9 @@ def ridge_state(
     )
 
 
-def head_params(model: GraphModel, head: Array, params: Tensor | None = None) -> Tensor:
+def params_with_head(
+    model: GraphModel, head: Array, params: Tensor | None = None
+) -> Tensor:
     """Return the parameters, ``(P,)``, with the last layer set to ``head``, ``(d, C)``.
 
     ``params`` supplies the other layers; without it (a linear GNN) the result is

@@ -27,7 +27,7 @@ from dfl_unlearn.errors import InvalidHyperparameterError, NonPositiveCurvatureE
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.models import GraphModel
 from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 
 _RESTARTS = 4
 
@@ -156,7 +156,7 @@ class _CountingHessian:
         return self.operator @ vector
 
 
-def residual_bound(task: GraphTask, params: Tensor) -> float:
+def distance_to_minimizer_bound(task: GraphTask, params: Tensor) -> float:
     """Return a bound on the distance of ``params`` to the retain-set minimizer.
 
     The retain loss of a linear GNN is lambda-strongly convex, so the bound is its

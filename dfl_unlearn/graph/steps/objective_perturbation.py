@@ -13,7 +13,7 @@ from torch import Tensor
 from dfl_unlearn.accounting.certificate import (
     Certificate,
     certify,
-    status_of,
+    status_from_assumptions,
 )
 from dfl_unlearn.accounting.evidence import Evidence
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
@@ -28,7 +28,7 @@ from dfl_unlearn.graph.networks.logistic import (
     OneVsRestObjective,
     weight_matrix,
 )
-from dfl_unlearn.graph.networks.ridge import head_params
+from dfl_unlearn.graph.networks.ridge import params_with_head
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
 from dfl_unlearn.unlearning.cost import Cost
@@ -107,7 +107,7 @@ def certified_update(
             name, claim, task, recipe.noise_std, left
         )
     return LocalOutcome(
-        params=head_params(model, weights.numpy()),
+        params=params_with_head(model, weights.numpy()),
         certificate=certificate,
         cost=Cost(
             sample_gradients=2 * (steps + products) * len(new.rows),
@@ -157,7 +157,7 @@ def _record_and_certify(
         GaussianMechanism(noise_std=noise_std, sensitivity=cap),
         group_size=task.delta.size,
         scope="release",
-        status=status_of(assumptions, adaptive=request.adaptive),
+        status=status_from_assumptions(assumptions, adaptive=request.adaptive),
         assumptions=tuple(each.name for each in assumptions),
     )
     task.ledger.commit(request.request_id)

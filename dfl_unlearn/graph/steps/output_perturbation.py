@@ -14,14 +14,14 @@ from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_of,
+    status_from_assumptions,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.errors import InvalidPrivacyParameterError, ResidualExceedsCapError
 from dfl_unlearn.graph.forget import GraphTask
-from dfl_unlearn.graph.steps.influence_step import residual_bound
+from dfl_unlearn.graph.steps.influence_step import distance_to_minimizer_bound
 from dfl_unlearn.rng import RngTree
 
 
@@ -56,7 +56,7 @@ def release_with_certificate(
     Returns the noised parameters, the certificate, and measured values, which must not
     leave the owner of the graph.
     """
-    distance = residual_bound(task, params)
+    distance = distance_to_minimizer_bound(task, params)
     if not distance <= claim.cap:
         raise ResidualExceedsCapError(
             "cap: must be at least the distance to the retrained model, got "
@@ -79,7 +79,7 @@ def release_with_certificate(
             source="set",
             note="public; the noise is calibrated to it and to nothing measured",
         ),
-        measured_distance(distance),
+        measured_distance_assumption(distance),
         *task.conditions,
     ]
     request = task.request
@@ -92,7 +92,7 @@ def release_with_certificate(
         rng=rng,
         group_size=task.delta.size,
         scope="release",
-        status=status_of(assumptions, adaptive=request.adaptive),
+        status=status_from_assumptions(assumptions, adaptive=request.adaptive),
         assumptions=tuple(each.name for each in assumptions),
     )
     task.ledger.commit(request.request_id)
@@ -121,7 +121,7 @@ def release_with_certificate(
     return noised, certificate, {"distance_bound": distance, "noise_std": noise_std}
 
 
-def measured_distance(distance: float) -> Assumption:
+def measured_distance_assumption(distance: float) -> Assumption:
     """Return the measured assumption of the guarantee; certificates omit it."""
     return Assumption(
         name="distance to the retrained minimum",

@@ -52,7 +52,7 @@ class ScopeAware:
         if not hasattr(self.base, "loss") or isinstance(self.base, ScopeAware):
             raise InvalidHyperparameterError(
                 "base: must be a method for language models that minimizes a loss, "
-                f"got {validate.show(self.base)}; use Npo(), GradDiff() or Idk()"
+                f"got {validate.safe_repr(self.base)}; use Npo(), GradDiff() or Idk()"
             )
 
     @property

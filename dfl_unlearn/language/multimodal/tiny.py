@@ -18,7 +18,7 @@ from dfl_unlearn.language.multimodal.data import (
 )
 from dfl_unlearn.language.texts import QAPair
 from dfl_unlearn.language.tiny import kept, stepped, tokenizer
-from dfl_unlearn.models.modules.initialization import as_global_generator
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.rng import RngTree
 
 _NAMES = [
@@ -172,7 +172,7 @@ def untrained(spec: TinyVisualSpec | None = None, seed: int = 0) -> LanguageMode
         vision_feature_select_strategy="default",
         tie_word_embeddings=True,
     )
-    with as_global_generator(torch.Generator().manual_seed(seed)):
+    with use_as_global_rng(torch.Generator().manual_seed(seed)):
         network = LlavaForConditionalGeneration(config)
     return LanguageModel(cast(Any, network), encoder, facts)
 

@@ -2,8 +2,9 @@ r"""Block-diagonal Fisher information: a dense block per layer, or one for the m
 
 :math:`\hat H_l = \sum_r w_r E[g_{rl} g_{rl}^\top] + (\lambda + \gamma) I`, where
 :math:`g_{rl}` is the part of sample r's gradient in layer l, with labels from the model
-or from the data (``models.curvature.operators``). Terms between layers are dropped. For
-a linear model, a single block with the model's labels equals the Hessian.
+or from the data (``models.curvature.objective_and_operators``). Terms between layers
+are dropped. For a linear model, a single block with the model's labels equals the
+Hessian.
 """
 
 from dataclasses import dataclass
@@ -13,10 +14,10 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.errors import NonPositiveCurvatureError, UnsupportedModelError
-from dfl_unlearn.models.curvature.operators import (
+from dfl_unlearn.models.curvature.objective_and_operators import (
     Labels,
     Objective,
-    check_labels,
+    check_labels_can_be_sampled,
     sample_gradients,
 )
 from dfl_unlearn.models.flat import FlatModel
@@ -59,7 +60,7 @@ def single_block(model: FlatModel) -> tuple[Block, ...]:
     return (Block(name="", begin=0, end=model.size),)
 
 
-def check_blocks(blocks: tuple[Block, ...], max_dense: int = MAX_DENSE) -> None:
+def check_block_sizes(blocks: tuple[Block, ...], max_dense: int = MAX_DENSE) -> None:
     """Reject the first block with more than ``max_dense`` parameters."""
     for block in blocks:
         if block.size > max_dense:
@@ -116,9 +117,9 @@ class BlockFisher:
         empirical one. By default each layer is a block, of dimension at most
         ``max_dense``.
         """
-        check_labels(objective.model, labels)
+        check_labels_can_be_sampled(objective.model, labels)
         blocks = layer_blocks(objective.model) if blocks is None else blocks
-        check_blocks(blocks, max_dense)
+        check_block_sizes(blocks, max_dense)
         theta = theta.double()
         shift = objective.model.l2 + damping
         matrices = [
@@ -144,7 +145,7 @@ class BlockFisher:
         return cls(blocks=blocks, matrices=tuple(matrices), factors=factors, rows=rows)
 
     @property
-    def floats(self) -> int:
+    def num_floats(self) -> int:
         """Number of floats to all-reduce: the total size of the blocks."""
         return sum(block.size**2 for block in self.blocks)
 

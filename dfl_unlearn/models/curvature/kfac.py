@@ -26,7 +26,7 @@ Here d is l2 plus damping, and :math:`\pi^2` is the mean eigenvalue of A over th
 The product approximates the layer's block of the Fisher information. It is exact for
 one sample with one position; otherwise it treats inputs and gradients as independent,
 and the error is unbounded. The expectation over the model's labels is exact
-(``models.curvature.operators``), whereas the paper samples one label.
+(``models.curvature.objective_and_operators``), whereas the paper samples one label.
 """
 
 from dataclasses import dataclass
@@ -38,9 +38,9 @@ from torch.nn import functional
 
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE, checked_cholesky
-from dfl_unlearn.models.curvature.operators import (
+from dfl_unlearn.models.curvature.objective_and_operators import (
     Objective,
-    check_labels,
+    check_labels_can_be_sampled,
     label_distribution,
     small_chunks,
 )
@@ -96,7 +96,7 @@ class KfacFisher:
     def at(cls, objective: Objective, theta: Tensor, *, damping: float) -> "KfacFisher":
         """Return the factors at ``theta`` ``(P,)``; ``damping`` is added to l2."""
         model, theta = objective.model, theta.double()
-        layers = check_kfac(model)
+        layers = require_kfac_layers(model)
         sides = [factor_shape(layer) for layer in layers]
         inputs = [torch.zeros(a, a, dtype=torch.float64) for a, _ in sides]
         outputs = [torch.zeros(b, b, dtype=torch.float64) for _, b in sides]
@@ -131,7 +131,7 @@ class KfacFisher:
         )
 
     @property
-    def floats(self) -> int:
+    def num_floats(self) -> int:
         """Number of floats to all-reduce: the total size of the factors."""
         return sum(len(b.inputs) ** 2 + len(b.outputs) ** 2 for b in self.blocks)
 
@@ -156,9 +156,9 @@ class KfacFisher:
         return result
 
 
-def check_kfac(model: FlatModel) -> tuple[MatrixLayer, ...]:
+def require_kfac_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
     """Return a model's layers, or raise if K-FAC does not support it."""
-    check_labels(model, "model")
+    check_labels_can_be_sampled(model, "model")
     layers = matrix_layers(model)
     for layer in layers:
         if max(factor_shape(layer)) > MAX_DENSE:

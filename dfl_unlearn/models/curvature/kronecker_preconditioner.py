@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 
 EIGH_PRODUCTS = 4
 """Multiplications of an n x n eigendecomposition, divided by n^3."""
@@ -39,8 +39,8 @@ class KroneckerHessian:
 
     def __init__(self, objective: Objective) -> None:
         """Select the samples and set the costs; no factor is computed yet."""
-        assert objective._linear is not None
-        self._layer = objective._linear
+        assert objective._only_linear_layer is not None
+        self._layer = objective._only_linear_layer
         outputs, size = self._layer.weight.shape[0], objective.model.size
         inputs = size // outputs
         if outputs > 1:

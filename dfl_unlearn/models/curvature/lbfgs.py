@@ -22,7 +22,7 @@ from torch import Tensor
 
 from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE
 from dfl_unlearn.models.curvature.kronecker_preconditioner import KroneckerHessian
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 
 Spend = Callable[[str, int, int], None]
 """Callback for each all-reduce: (kind, floats sent, per-sample gradients computed)."""
@@ -83,7 +83,7 @@ def quasi_newton_minimize(
 
 
 def _kronecker_preconditioner(objective: Objective) -> KroneckerHessian | None:
-    layer = objective._linear
+    layer = objective._only_linear_layer
     fits = layer is not None and max(layer.weight.shape) <= MAX_DENSE
     return KroneckerHessian(objective) if fits and objective.rows else None
 

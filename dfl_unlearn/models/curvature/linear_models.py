@@ -37,11 +37,11 @@ class LinearClosedForms:
         for x, y, w in chunks:
             slope = self.to_output_gradient(self.probabilities(x, theta), y)
             slope *= w[:, None]
-            self.collect(total, slope, x)
+            self.accumulate_param_gradient(total, slope, x)
         return total
 
     @np.errstate(all="ignore")
-    def gradient_by_class(
+    def fast_cross_entropy_gradient(
         self, theta: Floats, chunks: Iterable[Iterable[Any]]
     ) -> Floats:
         """Return ``gradient`` for cross-entropy, up to rounding, in half the time.
@@ -88,7 +88,9 @@ class LinearClosedForms:
             p -= y[:, None]
         return p
 
-    def collect(self, target: Floats, outer: Floats, x: Floats) -> None:
+    def accumulate_param_gradient(
+        self, target: Floats, outer: Floats, x: Floats
+    ) -> None:
         """Add outer' x (and its column sums for the bias) to ``target``."""
         weight = target[self._weight].reshape(self._shape)
         weight += (x.reshape(-1, self._shape[1]).T @ outer).T
@@ -154,5 +156,7 @@ class LinearCurvature:
         total = torch.zeros(self._size, dtype=torch.float64)
         for x, factors, w in terms:
             outer = factors.mul_(w[:, None])
-            self._forms.collect(total.numpy(), outer.numpy(), x.numpy())
+            self._forms.accumulate_param_gradient(
+                total.numpy(), outer.numpy(), x.numpy()
+            )
         return total

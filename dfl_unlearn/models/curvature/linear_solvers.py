@@ -11,7 +11,7 @@ from dfl_unlearn.errors import (
     SolverDivergedError,
     SolverNotConvergedError,
 )
-from dfl_unlearn.models.curvature.operators import LinearOperator
+from dfl_unlearn.models.curvature.objective_and_operators import LinearOperator
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -29,7 +29,7 @@ from torch import Tensor
 
 from dfl_unlearn.errors import SolverDivergedError
 from dfl_unlearn.models.curvature.lbfgs import Spend
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.running_fisher import RunningFisher
 
 # The run has _PASSES epochs, at least _STEPS steps; the budget may end it earlier.

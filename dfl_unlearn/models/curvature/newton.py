@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -51,7 +51,9 @@ def newton_step(
     the last. The step is ``(P,)`` float64.
     """
     operator = objective.hessian(theta, damping=damping)
-    preconditioner = None if objective._linear is None else operator.diagonal()
+    preconditioner = (
+        None if objective._only_linear_layer is None else operator.diagonal()
+    )
     solution = conjugate_gradient(
         operator,
         gradient,
@@ -105,7 +107,9 @@ def newton_minimize(
             max_iterations=max_iterations,
         )
         solver += residuals
-        evaluations += objective._linear is not None  # the preconditioner's pass
+        evaluations += (
+            objective._only_linear_layer is not None
+        )  # the preconditioner's pass
         for halving in range(31):
             candidate = theta + move * 0.5**halving
             new = objective.gradient(candidate)

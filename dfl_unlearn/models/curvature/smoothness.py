@@ -21,7 +21,7 @@ from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.curvature.operators import (
+from dfl_unlearn.models.curvature.objective_and_operators import (
     LinearOperator,
     Objective,
     PerSampleGradients,

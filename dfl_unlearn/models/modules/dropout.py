@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.models.modules.initialization import as_global_generator
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
 _GENERATOR: ContextVar[torch.Generator | None] = ContextVar("dropout", default=None)
 _TURNS: ContextVar[Sequence[torch.Generator]] = ContextVar("turns", default=())
@@ -84,7 +84,7 @@ def training_mode_if_dropout(
             if isinstance(part, _BatchNorm):
                 part.eval()
     try:
-        with as_global_generator(generator, device):
+        with use_as_global_rng(generator, device):
             yield
             # Advance the generator past these draws.
             generator.set_state(torch.get_rng_state())

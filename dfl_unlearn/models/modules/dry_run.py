@@ -20,7 +20,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 from dfl_unlearn.models.modules.dropout import dropout_enabled
-from dfl_unlearn.models.modules.embeddings import checking_tokens
+from dfl_unlearn.models.modules.embeddings import rejecting_non_integer_tokens
 from dfl_unlearn.models.modules.single_output import Meaning, SingleOutput
 from dfl_unlearn.rng import RngTree
 
@@ -187,7 +187,7 @@ class ModelDryRun:
 
     def infer_output_meaning(self) -> Meaning:
         """Infer what a single output means to the loss, for two classes."""
-        if self._outputs_probabilities(self._params):
+        if self._outputs_are_probabilities(self._params):
             return "probability"
         return "logit" if self._loss_expects_logits(self._params) else "number"
 
@@ -210,7 +210,7 @@ class ModelDryRun:
         except (DflUnlearnError, RuntimeError, ValueError, IndexError):
             return False
 
-    def _outputs_probabilities(self, params: Tensor) -> bool:
+    def _outputs_are_probabilities(self, params: Tensor) -> bool:
         """Return whether the outputs are probabilities, even for large parameters."""
         ends = []
         for factor in (1.0, _LARGE, -_LARGE):
@@ -244,7 +244,7 @@ class ModelDryRun:
         """Warn if the model outputs probabilities but the loss expects logits."""
         if (
             self.num_classes
-            and self._outputs_probabilities(params)
+            and self._outputs_are_probabilities(params)
             and self._loss_expects_logits(params)
         ):
             layer, instead = (
@@ -268,12 +268,12 @@ def check_shapes(model: "FlatModel", inputs: Tensor, num_classes: int) -> None:
     ``inputs`` has shape ``(R, ...)``; only the first sample is used.
     """
     try:
-        with torch.no_grad(), checking_tokens():
+        with torch.no_grad(), rejecting_non_integer_tokens():
             found = model.outputs(torch.zeros(model.size), inputs[:1])
     except DflUnlearnError as error:  # about the output shape; includes a remedy
         raise InvalidArgumentError(str(error)) from error
     except Exception as error:
-        remedy = input_remedy(error) or "build it for the data's shape"
+        remedy = multi_input_hint(error) or "build it for the data's shape"
         raise InvalidArgumentError(
             f"model: must take inputs of shape {tuple(inputs.shape[1:])}, got one "
             f"made for others ({first_error_line(error)}); {remedy}"
@@ -306,10 +306,10 @@ def _suppress_warnings() -> Iterator[None]:
 def first_error_line(error: Exception) -> str:
     """Return the sanitized first line of an error message."""
     lines = str(error).splitlines() or [type(error).__name__]
-    return validate.clean(lines[0])[:200]
+    return validate.strip_control_chars(lines[0])[:200]
 
 
-def input_remedy(error: Exception) -> str:
+def multi_input_hint(error: Exception) -> str:
     """Return a remedy if a module needs several inputs, else ""."""
     if isinstance(error, TypeError) and "required positional" in str(error):
         return (

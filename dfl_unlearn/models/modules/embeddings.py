@@ -24,7 +24,7 @@ def add_token_cast_hooks(module: nn.Module) -> None:
 
 
 @contextmanager
-def checking_tokens() -> Iterator[None]:
+def rejecting_non_integer_tokens() -> Iterator[None]:
     """Reject non-integer tokens in this block; batched steps cannot check values."""
     token = _CHECKING.set(True)
     try:

@@ -33,7 +33,7 @@ def module_initial_params(module: nn.Module) -> Tensor:
 
 
 @contextmanager
-def as_global_generator(
+def use_as_global_rng(
     generator: torch.Generator, device: torch.device | None = None
 ) -> Iterator[None]:
     """Make code that takes no generator argument draw from the given generator.
@@ -75,7 +75,7 @@ def frozen_params_to_buffers(module: nn.Module) -> nn.Module:
 
 def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
     """Reinitialize every layer from a generator, children first."""
-    with as_global_generator(generator):
+    with use_as_global_rng(generator):
         for layer in reversed(list(module.modules())):
             reset = getattr(layer, "reset_parameters", None) or getattr(
                 layer, "_reset_parameters", None

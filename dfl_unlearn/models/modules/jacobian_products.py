@@ -32,7 +32,7 @@ def layerwise_jvp(
     for layer, step in zip(_layers(network), _layers(change), strict=True):
         if isinstance(layer, nn.Linear | nn.Conv2d):
             own = step(value.to(inputs.dtype))
-            moved = own if moved is None else own + _without_bias(layer, moved)
+            moved = own if moved is None else own + _forward_without_bias(layer, moved)
             value = layer(value)
         elif moved is None:
             value = layer(value)
@@ -87,7 +87,7 @@ def _layers(module: nn.Module) -> list[nn.Module]:
     return list(module) if isinstance(module, nn.Sequential) else [module]
 
 
-def _without_bias(layer: nn.Linear | nn.Conv2d, inputs: Tensor) -> Tensor:
+def _forward_without_bias(layer: nn.Linear | nn.Conv2d, inputs: Tensor) -> Tensor:
     weight = layer.weight.to(inputs.dtype)
     if isinstance(layer, nn.Linear):
         return functional.linear(inputs, weight)

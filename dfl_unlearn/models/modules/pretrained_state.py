@@ -32,7 +32,7 @@ _NOTES: dict[Saw | None, tuple[State, str]] = {
 }
 
 
-def provenance_assumption(
+def existing_weights_assumption(
     module: nn.Module, saw: Saw | None, *, start: bool = False
 ) -> Assumption | None:
     """Return the assumption about a module's existing values, if one is needed.

@@ -27,7 +27,7 @@ def has_dropout(module: nn.Module) -> bool:
     )
 
 
-def check_module(module: nn.Module, batch_norm: BatchNorm) -> None:
+def check_module_supported(module: nn.Module, batch_norm: BatchNorm) -> None:
     """Reject cross-sample state, randomness, and parameters that cannot be flattened.
 
     Batch normalization is rejected unless ``batch_norm`` is ``freeze``; with

@@ -10,7 +10,7 @@ from dfl_unlearn.models.sequential.parameter_layout import (
     LossName,
     Segment,
     has_hooks,
-    linear_layers,
+    recognize_linear_layers,
     repeats_a_layer,
 )
 
@@ -57,7 +57,7 @@ class ConvStack:
     head: LinearStack
 
 
-def conv_stack(
+def recognize_conv_stack(
     module: nn.Module, segments: Mapping[str, Segment], loss: LossName
 ) -> ConvStack | None:
     """Recognize ``reshape (Conv2d MaxPool2d(2) ReLU)+ Flatten Linear (ReLU Linear)*``.
@@ -81,7 +81,7 @@ def conv_stack(
         if layer is None or not _is_pool_and_relu([child for _, child in after]):
             return None
         layers.append(layer)
-    head = linear_layers(children, segments, loss)
+    head = recognize_linear_layers(children, segments, loss)
     if image is None or not layers or head is None:
         return None
     if not isinstance(children[0][1], nn.Flatten):

@@ -53,14 +53,15 @@ class LinearLayer:
 class LinearStack:
     """Linear layers with ReLU between them, on flattened inputs, and a built-in loss.
 
-    The last layer has no activation. For other activations see ``perceptron``.
+    The last layer has no activation. For other activations see
+    ``recognize_perceptron``.
     """
 
     layers: tuple[LinearLayer, ...]
     loss: LossName
 
 
-def linear_stack(
+def recognize_linear_stack(
     module: nn.Module, segments: Mapping[str, Segment], loss: LossName
 ) -> LinearStack | None:
     """Recognize ``[Flatten] Linear (ReLU Linear)*`` with a built-in loss, or None."""
@@ -71,7 +72,7 @@ def linear_stack(
         if type(module) is nn.Sequential
         else [("", module)]
     )
-    return linear_layers(children, segments, loss)
+    return recognize_linear_layers(children, segments, loss)
 
 
 def repeats_a_layer(module: nn.Module) -> bool:
@@ -79,7 +80,7 @@ def repeats_a_layer(module: nn.Module) -> bool:
     return type(module) is nn.Sequential and len(set(module)) < len(module)
 
 
-def perceptron(
+def recognize_perceptron(
     module: nn.Module, segments: Mapping[str, Segment], loss: LossName
 ) -> LinearStack | None:
     """Recognize linear layers followed by ReLU, sigmoid or tanh, including the last.
@@ -97,19 +98,19 @@ def perceptron(
         plain.pop()
     else:
         kinds.append("none")
-    stack = linear_layers(plain, segments, loss)
+    stack = recognize_linear_layers(plain, segments, loss)
     if stack is None:
         return None
     pairs = zip(stack.layers, kinds, strict=True)
     return replace(stack, layers=tuple(replace(a, activation=b) for a, b in pairs))
 
 
-def linear_layers(
+def recognize_linear_layers(
     children: Sequence[tuple[str, nn.Module]],
     segments: Mapping[str, Segment],
     loss: LossName,
 ) -> LinearStack | None:
-    """Recognize a linear stack in a list of named modules; see ``linear_stack``."""
+    """Apply ``recognize_linear_stack`` to a list of named modules."""
     children = list(children)
     if children and isinstance(children[0][1], nn.Flatten):
         flatten = children.pop(0)[1]

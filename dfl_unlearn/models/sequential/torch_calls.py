@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from math import prod
 from typing import Any
 
-from dfl_unlearn.models.sequential.layer_program import NONE, LayerKind, Operation, Pair
+from dfl_unlearn.models.sequential.layer_list import NONE, LayerKind, Operation, Pair
 from dfl_unlearn.models.sequential.parameter_layout import Segment
 
 
@@ -55,7 +55,7 @@ class LayerRecorder:
         self.operations.append(Operation(source=x.layer, shape=stored, **fields))
         return SymbolicTensor(len(self.operations) - 1, shape, x.image)
 
-    def _layer(
+    def _record_layer(
         self,
         kind: LayerKind,
         x: SymbolicTensor,
@@ -83,13 +83,13 @@ class LayerRecorder:
     def _elementwise(
         self, kind: LayerKind, x: SymbolicTensor, a: float = 0, b: float = 0
     ) -> SymbolicTensor:
-        return self._layer(kind, x, constants=(float(a), float(b)))
+        return self._record_layer(kind, x, constants=(float(a), float(b)))
 
     def _pool(
         self, kind: LayerKind, x: SymbolicTensor, window: Any, stride: Any = None
     ) -> SymbolicTensor:
         x = self._with_layout(x, image=True)
-        return self._layer(
+        return self._record_layer(
             kind, x, window=_pair(window), stride=_pair(stride or window)
         )
 
@@ -113,7 +113,7 @@ class LayerRecorder:
         _require(
             bias is None or bias.shape == self.shape, "with a bias that is broadcast"
         )
-        return self._layer(LayerKind.LINEAR, x, weight, bias)
+        return self._record_layer(LayerKind.LINEAR, x, weight, bias)
 
     def conv2d(
         self,
@@ -131,7 +131,7 @@ class LayerRecorder:
         if padding == "same":
             _require(prod(window) % 2, "with more zeros on one side than on the other")
             padding = [length // 2 for length in window]
-        return self._layer(
+        return self._record_layer(
             LayerKind.CONVOLUTION,
             self._with_layout(x, image=True),
             weight,
@@ -208,7 +208,7 @@ class LayerRecorder:
             channels and mode == "constant" and not value, "but by channels of zeros"
         )
         return (
-            self._layer(LayerKind.WIDEN, self._with_layout(x, image=True))
+            self._record_layer(LayerKind.WIDEN, self._with_layout(x, image=True))
             if pad[5]
             else x
         )
@@ -219,7 +219,7 @@ class LayerRecorder:
             isinstance(other, SymbolicTensor) and other.shape == x.shape,
             "of unequal shapes",
         )
-        return self._layer(
+        return self._record_layer(
             LayerKind.ADD, x, other=self._with_layout(other, image=x.image).layer
         )
 
@@ -233,7 +233,7 @@ class LayerRecorder:
     ) -> SymbolicTensor:
         """Normalize groups of channels."""
         x = self._with_layout(x, image=len(x.shape) > 1)
-        return self._layer(
+        return self._record_layer(
             LayerKind.NORM, x, weight, bias, groups=num_groups, constants=(eps, 0)
         )
 
@@ -250,7 +250,7 @@ class LayerRecorder:
             tuple(normalized_shape) == x.shape, "of something else than whole rows"
         )
         x = self._with_layout(x, image=False)
-        return self._layer(
+        return self._record_layer(
             LayerKind.NORM, x, weight, bias, groups=1, constants=(eps, 0)
         )
 
@@ -274,7 +274,9 @@ class LayerRecorder:
         self, x: SymbolicTensor, rate: float, channels: int = 0
     ) -> SymbolicTensor:
         _require(rate < 1, "of everything")
-        return self._layer(LayerKind.DROPOUT, x, groups=channels, constants=(rate, 0))
+        return self._record_layer(
+            LayerKind.DROPOUT, x, groups=channels, constants=(rate, 0)
+        )
 
     def relu(self, x: SymbolicTensor) -> SymbolicTensor:
         """Take max(x, 0)."""

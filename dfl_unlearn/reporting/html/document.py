@@ -106,7 +106,9 @@ def data_script(name: str, value: object) -> Html:
 
 def escape_for_plotly(text: object) -> str:
     """Escape text for plotly, which would interpret ``<b>`` and ``%{x}``."""
-    return html.escape(validate.clean(str(text)), quote=False).replace("%{", "%&#123;")
+    return html.escape(validate.strip_control_chars(str(text)), quote=False).replace(
+        "%{", "%&#123;"
+    )
 
 
 def json_numbers(values: ArrayLike, digits: int = 5) -> list[float | None]:

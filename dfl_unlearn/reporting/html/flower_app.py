@@ -14,14 +14,14 @@ from dfl_unlearn.reporting.html.document import (
     document,
     escape_for_plotly,
 )
-from dfl_unlearn.reporting.html.plotly_traces import axis, curve, dots
+from dfl_unlearn.reporting.html.plotly_traces import axis, curve, marker_trace
 from dfl_unlearn.reporting.html.runs import influence
-from dfl_unlearn.reporting.html.runs.network import network_chart
-from dfl_unlearn.reporting.html.runs.peers import MEASURES
+from dfl_unlearn.reporting.html.runs.influence_of_selected_peer import MEASURES
+from dfl_unlearn.reporting.html.runs.interactive_topology import network_chart
 from dfl_unlearn.reporting.html.wording import as_sentence
 from dfl_unlearn.reporting.results.figures.series import (
     Series,
-    evenly_spaced,
+    evenly_spaced_indices,
     format_hops,
 )
 from dfl_unlearn.reporting.results.flower_app import AppView
@@ -107,9 +107,11 @@ def _model_change_chart(view: AppView) -> Chart:
     peers = [peer for hop in hops for peer in hop.peers]
     each = Series("a peer", trace.hops[peers], trace.norms[-1, peers])
     means = Series("mean", np.arange(len(hops)), np.array([hop.norm for hop in hops]))
-    bars = dots(means, {"color": "var(--orange)"}, "mean at hop %{x}: %{y:.3g}")
+    bars = marker_trace(means, {"color": "var(--orange)"}, "mean at hop %{x}: %{y:.3g}")
     del bars["mode"]
-    marks = dots(each, {"color": "var(--ink)", "size": 7}, "%{customdata}: %{y:.3g}")
+    marks = marker_trace(
+        each, {"color": "var(--ink)", "size": 7}, "%{customdata}: %{y:.3g}"
+    )
     marks["customdata"] = [escape_for_plotly(view.called(peer)) for peer in peers]
     return Chart(
         name="moved",
@@ -135,7 +137,7 @@ def _metric_chart(view: AppView, phase: str, name: str, place: str) -> Chart:
         mean = values[rounds].mean(axis=1, where=known[rounds])
         label = f"{world} {view.called(view.source_peer)}" if view.measured else "mean"
         colour = "var(--link)" if world == "with" else "var(--orange)"
-        shown = evenly_spaced(len(rounds), _MOST_POINTS)
+        shown = evenly_spaced_indices(len(rounds), _MOST_POINTS)
         data.append(curve(Series(label, rounds + 1, mean), colour, ".4g", shown))
         ends.append(f"{mean[-1]:.3g} ({label})")
     whose = "the other peers" if view.measured else "the peers"

@@ -34,7 +34,7 @@ def curve(
     }
 
 
-def dots(series: Series, marker: dict[str, Any], hover: str) -> Trace:
+def marker_trace(series: Series, marker: dict[str, Any], hover: str) -> Trace:
     """Return markers without a line; ``hover`` is a plotly template."""
     return {
         "type": "scatter",

@@ -10,9 +10,9 @@ from dfl_unlearn.reporting.html.runs import (
     certificates,
     comparison,
     dilution,
-    methods,
+    gap_and_cost,
+    influence_of_selected_peer,
     outcome,
-    peers,
     settings,
     training,
 )
@@ -30,10 +30,10 @@ def run_page(view: ResultsView, also: Iterable[comparison.Example] = ()) -> str:
     sections = (
         comparison.result_header(view)
         if lead is None
-        else comparison.lead_header(lead, view),
-        peers.influence_section(view),
+        else comparison.leading_example_header(lead, view),
+        influence_of_selected_peer.influence_section(view),
         training.training_section(view),
-        methods.methods_section(view),
+        gap_and_cost.methods_section(view),
         dilution.dilution_section(view),
         certificates.guarantees_section(view),
         certificates.audit_section(view),

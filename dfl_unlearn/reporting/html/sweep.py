@@ -14,16 +14,18 @@ from typing import Any
 
 import dfl_unlearn
 from dfl_unlearn._core import html as h
-from dfl_unlearn._core.files.config_file import to_toml, toml_value
+from dfl_unlearn._core.files.config_file import format_toml_value, to_toml
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.accounting.certificate import certificate_limitations
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.reporting.html.document import chart, document
 from dfl_unlearn.reporting.html.glossary import PRIVACY, describe_metric, glossary_for
 from dfl_unlearn.reporting.html.sweeps.explorer import Explorer, build_explorer
-from dfl_unlearn.reporting.html.sweeps.methods import methods_chart
-from dfl_unlearn.reporting.html.sweeps.networks import front_chart
-from dfl_unlearn.reporting.html.sweeps.privacy import privacy_chart
+from dfl_unlearn.reporting.html.sweeps.gap_and_cost import methods_chart
+from dfl_unlearn.reporting.html.sweeps.influence_vs_spectral_gap import (
+    spread_vs_spectral_gap_chart,
+)
+from dfl_unlearn.reporting.html.sweeps.privacy_utility_curves import privacy_chart
 from dfl_unlearn.reporting.html.sweeps.summary_text import (
     describe_progress,
     describe_result,
@@ -35,9 +37,11 @@ from dfl_unlearn.reporting.html.sweeps.tables import (
     summary_table,
 )
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.figures.sweep_lines import SweepLines, cell_text
-from dfl_unlearn.reporting.results.figures.sweep_networks import gap_panels
-from dfl_unlearn.reporting.results.figures.sweep_privacy import privacy_panels
+from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines, cell_text
+from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
+    spectral_gap_panels,
+)
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import privacy_panels
 from dfl_unlearn.reporting.results.sweep import SweepView, shown
 from dfl_unlearn.reporting.results.sweep_join import unique_names
 
@@ -59,8 +63,12 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     ``folder`` is where the report will be stored; cases below it are linked.
     """
     sweep = SweepLines(view)
-    panels, networks = privacy_panels(sweep), gap_panels(sweep)
-    figures = [privacy_chart(panels), front_chart(networks), methods_chart(sweep)]
+    panels, networks = privacy_panels(sweep), spectral_gap_panels(sweep)
+    figures = [
+        privacy_chart(panels),
+        spread_vs_spectral_gap_chart(networks),
+        methods_chart(sweep),
+    ]
     words = describe_result(sweep, panels, networks)
     drawn = [chart(figure) for figure in figures if figure]
     before = h.join(
@@ -84,7 +92,7 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
 
 
 def _result_header(sweep: SweepLines, words: Sequence[str]) -> Html:
-    asked = Counter(sweep.case_places.values()).values()
+    asked = Counter(sweep.points_by_case.values()).values()
     fewest, seeds = min(asked, default=0), max(asked, default=0)
     several = f"{seeds} seeds" if fewest == seeds else f"{fewest} to {seeds} seeds"
     counted = "a single seed" if seeds == 1 else several
@@ -113,7 +121,7 @@ def _configuration_section(sweep: SweepLines) -> Html:
         facts: list[tuple[str, object]] = [
             ("Varied", _axes_list(sweep, plan["axes"])),
             ("Seeds", ", ".join(map(str, plan["seeds"]))),
-            ("Combined", _describe_mode(plan)),
+            ("Combined", _describe_sweep_mode(plan)),
             ("Protocols", _describe_protocols(sweep, name)),
         ]
         if len(plans) > 1:
@@ -143,7 +151,7 @@ def _format_axis_values(values: Any) -> str:
     return "; ".join(texts[:_MOST_VALUES]) + (f"; and {more} more" if more > 0 else "")
 
 
-def _describe_mode(plan: Mapping[str, Any]) -> str:
+def _describe_sweep_mode(plan: Mapping[str, Any]) -> str:
     if plan["mode"] == "random":
         return f"{plan.get('samples')} random points, each with every seed"
     if plan["mode"] == "zip":
@@ -182,7 +190,10 @@ def _reproduction_block(plan: Mapping[str, Any]) -> Html:
         *to_toml({**plan["base"], "name": name, "sweep": asked}).splitlines(),
         "",
         "[sweep.axes]",  # written by hand to preserve their order
-        *(f"{toml_value(axis)} = {toml_value(v)}" for axis, v in plan["axes"].items()),
+        *(
+            f"{format_toml_value(axis)} = {format_toml_value(v)}"
+            for axis, v in plan["axes"].items()
+        ),
     ]
     command = f"dfl-unlearn sweep {name}.toml --name {name}"
     return h.collapsible(

@@ -121,8 +121,8 @@ def save_figures(
 
     if isinstance(names, str) and names != "all":
         raise InvalidArgumentError(
-            f"names: must be a list of plots or 'all', got {validate.show(names)}; "
-            f"give [{names!r}]"
+            "names: must be a list of plots or 'all', got "
+            f"{validate.safe_repr(names)}; give [{names!r}]"
         )
     for format in formats:
         validate.one_of(FORMATS, format=format)

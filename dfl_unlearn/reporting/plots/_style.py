@@ -98,7 +98,7 @@ def escape_label(text: str, limit: int = 40) -> str:
     Math text needs an unescaped dollar sign, so ``_`` and ``^`` are left as they are; a
     backslash before them would be drawn.
     """
-    text = validate.clean(text)
+    text = validate.strip_control_chars(text)
     if len(text) > limit:
         text = text[: limit - 1] + "…"
     return text.replace("$", r"\$")
@@ -112,9 +112,9 @@ def peer_label(labels: Sequence[str], peer: int) -> str:
 def has_glyphs(text: str) -> bool:
     """Return whether the figure's font has a glyph for every character."""
     fonts = (*rcParams["font.family"], STYLE["font.family"])
-    return {ord(letter) for letter in validate.clean(text)} <= _supported_codepoints(
-        fonts
-    )
+    return {
+        ord(letter) for letter in validate.strip_control_chars(text)
+    } <= _supported_codepoints(fonts)
 
 
 @cache

@@ -17,15 +17,15 @@ from dfl_unlearn.reporting.plots._style import GREY
 from dfl_unlearn.reporting.plots.dispatch import as_view
 from dfl_unlearn.reporting.plots.influence import trace_title
 from dfl_unlearn.reporting.plots.paper import video
+from dfl_unlearn.reporting.plots.paper.draw_topology import draw_network, node_positions
 from dfl_unlearn.reporting.plots.paper.figure import MARGIN, PaperFigure, add_title
-from dfl_unlearn.reporting.plots.paper.network import draw_network, node_positions
 from dfl_unlearn.reporting.plots.paper.page_style import FigureSpec
 from dfl_unlearn.reporting.plots.topology import (
     influence_colorbar,
     influence_scale,
     rows_for_rounds,
 )
-from dfl_unlearn.reporting.results.figures.peer_focus import focus_view
+from dfl_unlearn.reporting.results.figures.peer_focus import view_with_source
 from dfl_unlearn.reporting.results.flower_app import AppView
 from dfl_unlearn.reporting.results.view import ResultsView
 from dfl_unlearn.topology.graph import Topology
@@ -89,13 +89,13 @@ def animate(
     view = as_view(source)
     if not isinstance(view, ResultsView | AppView):
         raise InvalidArgumentError(
-            f"source: must be a single run, got the sweep {validate.show(view.name)}; "
-            "give the folder of one of its cases"
+            "source: must be a single run, got the sweep "
+            f"{validate.safe_repr(view.name)}; give the folder of one of its cases"
         )
     if isinstance(view, AppView):
         view = view.focused(peer, positions)
     else:
-        view = focus_view(view, peer, positions)
+        view = view_with_source(view, peer, positions)
     return _write_animation(
         view.topology, view.influence(), path, sheet, rounds, frames, seconds
     )
@@ -153,7 +153,7 @@ def _check_output_path(path: str | Path, endings: tuple[str, ...]) -> Path:
     if path.suffix.lower() not in endings:
         raise InvalidArgumentError(
             f"path: must end in {' or '.join(endings)}, got "
-            f"{validate.show(path.name)}; rename it"
+            f"{validate.safe_repr(path.name)}; rename it"
         )
     if path.suffix.lower() == ".mp4":
         video.find_ffmpeg()

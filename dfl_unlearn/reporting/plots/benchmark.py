@@ -86,7 +86,9 @@ def gap_against_cost(
         axes.set_title(f"{title}: cannot rank methods" if mute else title)
         if mute:
             axes.title.set_color(GREY)
-        _draw_setting(axes, [row for row in comparison.rows if row.setting == setting])
+        _draw_gap_vs_cost_panel(
+            axes, [row for row in comparison.rows if row.setting == setting]
+        )
     for axes in panels[len(chosen) :]:
         axes.set_axis_off()
     shown = {str(row.certificate) for row in comparison.rows if row.setting in chosen}
@@ -100,19 +102,19 @@ def gap_against_cost(
     keep_rows(figure, lambda: ({k: getattr(r, k) for k in _DATA} for r in drawn))
 
 
-def _draw_setting(axes: Axes, rows: list[Row]) -> None:
+def _draw_gap_vs_cost_panel(axes: Axes, rows: list[Row]) -> None:
     by_name = {row.method: row for row in rows}
     nothing, again = by_name[CONTROLS[0]], by_name[CONTROLS[2]]
     methods = [row for row in rows if row.method not in CONTROLS]
     axes.axhspan(
         _LOWEST / 10,
-        _gap_in_points(again.gap),
+        _gap_in_percentage_points(again.gap),
         xmax=1 - _MARGIN,
         color=PALE,
         zorder=0,
     )
     axes.axhline(
-        _gap_in_points(nothing.gap),
+        _gap_in_percentage_points(nothing.gap),
         xmax=1 - _MARGIN,
         color=INK,
         linewidth=0.9,
@@ -123,10 +125,10 @@ def _draw_setting(axes: Axes, rows: list[Row]) -> None:
         if name != row.method and name in by_name:
             axes.annotate(
                 "",
-                xy=(_relative_cost(row), _gap_in_points(row.gap)),
+                xy=(_relative_cost(row), _gap_in_percentage_points(row.gap)),
                 xytext=(
                     _relative_cost(by_name[name]),
-                    _gap_in_points(by_name[name].gap),
+                    _gap_in_percentage_points(by_name[name].gap),
                 ),
                 arrowprops={
                     "arrowstyle": "->",
@@ -137,15 +139,15 @@ def _draw_setting(axes: Axes, rows: list[Row]) -> None:
             )
         axes.vlines(
             _relative_cost(row),
-            _gap_in_points(row.gap),
-            _gap_in_points(row.paired_gap),
+            _gap_in_percentage_points(row.gap),
+            _gap_in_percentage_points(row.paired_gap),
             color=GREY,
             linewidth=0.8,
         )
         mark = _MARKS[row.certificate]
         axes.scatter(
             _relative_cost(row),
-            _gap_in_points(row.gap),
+            _gap_in_percentage_points(row.gap),
             s=24,
             marker=mark["marker"],
             facecolor=mark["color"],
@@ -158,7 +160,7 @@ def _draw_setting(axes: Axes, rows: list[Row]) -> None:
     left, bottom = axes.get_xlim()[0], axes.get_ylim()[0]
     axes.annotate(
         "no unlearning",
-        (left, _gap_in_points(nothing.gap)),
+        (left, _gap_in_percentage_points(nothing.gap)),
         xytext=(3, 2),
         textcoords="offset points",
         fontsize=7,
@@ -185,8 +187,10 @@ def _set_up_axes(axes: Axes, rows: list[Row]) -> None:
     axes.set_xscale("log")
     axes.set_xlim(10**low, 10 ** (low + (high - low) / (1 - _MARGIN)))
     axes.set_yscale("log")
-    top = max(_gap_in_points(row.paired_gap) for row in rows)
-    low_gap = min(_gap_in_points(row.gap) for row in rows if row.method != CONTROLS[1])
+    top = max(_gap_in_percentage_points(row.paired_gap) for row in rows)
+    low_gap = min(
+        _gap_in_percentage_points(row.gap) for row in rows if row.method != CONTROLS[1]
+    )
     axes.set_ylim(0.6 * low_gap, 2 * top)
     for axis, unit in ((axes.xaxis, percent), (axes.yaxis, _format_tick)):
         axis.set_major_locator(
@@ -203,14 +207,14 @@ def _set_up_axes(axes: Axes, rows: list[Row]) -> None:
 def _annotate_methods(axes: Axes, rows: list[Row]) -> None:
     """Write the names in a column on the right, each linked to its marker."""
     low, high = np.log10(axes.get_ylim())
-    wanted = np.array([np.log10(_gap_in_points(row.gap)) for row in rows])
+    wanted = np.array([np.log10(_gap_in_percentage_points(row.gap)) for row in rows])
     at = (wanted - low) / (high - low)
     bottom, top = _ENDS  # all names fit in between, however many
     gap = min(0.052, (top - bottom) / max(1, len(rows) - 1))
     for row, place in zip(rows, separate_labels(at, gap, bottom, top), strict=True):
         axes.annotate(
             escape_label(row.method, 26),
-            xy=(_relative_cost(row), _gap_in_points(row.gap)),
+            xy=(_relative_cost(row), _gap_in_percentage_points(row.gap)),
             xytext=(1.02 - _MARGIN, place),
             textcoords="axes fraction",
             fontsize=6.6,
@@ -241,7 +245,7 @@ def _legend_handle(status: str) -> Line2D:
     )
 
 
-def _gap_in_points(gap: float) -> float:
+def _gap_in_percentage_points(gap: float) -> float:
     """Return a gap in percentage points, clipped to the axis."""
     return max(100 * gap, _LOWEST)
 

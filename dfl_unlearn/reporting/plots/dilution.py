@@ -12,7 +12,7 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     keep_rows,
     resize,
 )
-from dfl_unlearn.reporting.plots.paper.text import (
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_long_label,
     font_scaled,
     small_font_size,
@@ -21,10 +21,13 @@ from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figures.dilution import (
     ChangeShares,
     ForgetLosses,
-    change_shares,
     forget_losses,
+    remaining_correction_fractions,
 )
-from dfl_unlearn.reporting.results.figures.series import evenly_spaced, series_rows
+from dfl_unlearn.reporting.results.figures.series import (
+    evenly_spaced_indices,
+    series_rows,
+)
 from dfl_unlearn.reporting.results.view import ResultsView
 
 _MOST_DOTS = 40
@@ -39,7 +42,7 @@ def dilution(view: ResultsView, figure: Figure) -> None:
     and a second panel the loss on the forget set at each distance.
     """
     width, narrow = available_width(figure)
-    shares, losses = change_shares(view), forget_losses(view)
+    shares, losses = remaining_correction_fractions(view), forget_losses(view)
     high = (5.0 if losses else 2.3) if narrow else 3.1
     resize(figure, width, font_scaled(high))
     if losses:
@@ -47,7 +50,7 @@ def dilution(view: ResultsView, figure: Figure) -> None:
         _draw_forget_loss(second, losses)
     else:
         first = figure.subplots()
-    _draw_shares(first, shares, 1 / len(view.topology.members))
+    _draw_remaining_correction(first, shares, 1 / len(view.topology.members))
     who = peer_label(view.topology.labels, shares.source)
     add_title(
         figure, f"Remaining fraction of a correction at peer {who}{shares.caveat}"
@@ -64,7 +67,7 @@ def _frame_rows(shares: ChangeShares, losses: ForgetLosses | None) -> Rows:
             yield {"kind": "loss", "series": name, "value": value}
 
 
-def _draw_shares(axes: Axes, shown: ChangeShares, even: float) -> None:
+def _draw_remaining_correction(axes: Axes, shown: ChangeShares, even: float) -> None:
     """Draw the powers of W by hop distance, with the measured values on top."""
     rounds = shown.predicted[0].x
     draw_hops(axes, shown.predicted)
@@ -72,7 +75,7 @@ def _draw_shares(axes: Axes, shown: ChangeShares, even: float) -> None:
     axes.set(xlim=(0, max(rounds[-1], 1)), ylim=shown.log_range)
     log_axis(axes, "y", percent)
     label_line_ends(axes)
-    some = evenly_spaced(len(rounds), _MOST_DOTS).tolist()
+    some = evenly_spaced_indices(len(rounds), _MOST_DOTS).tolist()
     dots = {"marker": "o", "markersize": 4, "mec": "white", "mew": 0.6}
     draw_hops(axes, shown.measured, linestyle="", markevery=some, **dots)
     axes.locator_params(axis="x", integer=True)

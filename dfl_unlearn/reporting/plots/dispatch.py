@@ -12,8 +12,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.plots.training import runs_by_bytes
-from dfl_unlearn.reporting.results.figures.peer_focus import focus_view
+from dfl_unlearn.reporting.plots.training import draw_accuracy_vs_bytes
+from dfl_unlearn.reporting.results.figures.peer_focus import view_with_source
 from dfl_unlearn.reporting.results.figures.training import label_by_trainer
 from dfl_unlearn.reporting.results.flower_app import APP, AppView
 from dfl_unlearn.reporting.results.sweep import PLAN, SweepView
@@ -28,7 +28,9 @@ APP_PLOTS = ("topology", "influence-hops", "influence-heatmap")
 
 def as_view(source: Any) -> ResultsView | SweepView | AppView:
     """Return the view of a run, outcomes, comparison, sweep, Flower app or folder."""
-    flower = sys.modules.get("dfl_unlearn.flower.network")  # avoid importing Flower
+    flower = sys.modules.get(
+        "dfl_unlearn.flower.run_app_on_peers"
+    )  # avoid importing Flower
     if flower is not None and isinstance(source, flower.AppNetwork):
         return AppView.of(source)
     if isinstance(source, str | Path):
@@ -54,35 +56,35 @@ def resolve_plot(
         validate.of_type(str, why="e.g. 'topology'", name=name)
         if name.lower().endswith((".pdf", ".svg", ".png")):
             raise InvalidArgumentError(
-                f"name: must name a figure, got the file {validate.show(name)}; call "
-                f"plot(source).save({validate.show(name)})"
+                f"name: must name a figure, got the file {validate.safe_repr(name)}; "
+                f"call plot(source).save({validate.safe_repr(name)})"
             )
     if (
         name in (None, "accuracy-bytes")
         and (runs := _as_labelled_runs(source)) is not None
     ):
-        _check_options(runs_by_bytes, "accuracy-bytes", options)
-        return lambda figure: runs_by_bytes(runs, figure)
+        _check_options(draw_accuracy_vs_bytes, "accuracy-bytes", options)
+        return lambda figure: draw_accuracy_vs_bytes(runs, figure)
     view = as_view(source)
     entry: Callable[..., None]
     if isinstance(view, SweepView):
-        from dfl_unlearn.reporting.plots.sweeps import sweep_plot
+        from dfl_unlearn.reporting.plots.sweeps import sweep_plot_by_name
 
         for key, value in (("peer", peer), ("positions", positions)):
             if value is not None:
                 raise InvalidArgumentError(
-                    f"{key}: must be omitted for a sweep, got {validate.show(value)}; "
-                    "plot the folder of one of its cases"
+                    f"{key}: must be omitted for a sweep, got "
+                    f"{validate.safe_repr(value)}; plot the folder of one of its cases"
                 )
         name = name or "lines"
-        entry = sweep_plot(view, name)
+        entry = sweep_plot_by_name(view, name)
     elif isinstance(view, AppView):
         name = name or APP_PLOTS[0]
         validate.one_of(APP_PLOTS, name=name)
         entry, view = plots.get(name), view.focused(peer, positions)
     else:
         name = name or ("comparison" if view.outcomes else "topology")
-        entry, view = plots.get(name), focus_view(view, peer, positions)
+        entry, view = plots.get(name), view_with_source(view, peer, positions)
     _check_options(entry, name, options)
     return lambda figure: entry(view, figure, **options)
 
@@ -112,5 +114,6 @@ def _check_options(
     except TypeError as error:
         known = ", ".join([*list(signature.parameters)[2:], "size, font, font_size"])
         raise InvalidArgumentError(
-            f"{name}: {validate.clean(str(error))}; it takes {known} and title"
+            f"{name}: {validate.strip_control_chars(str(error))}; it takes {known} and "
+            "title"
         ) from error

@@ -27,22 +27,22 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     resize,
 )
 from dfl_unlearn.reporting.plots.paper.layout import LINE_NAME
-from dfl_unlearn.reporting.plots.paper.text import (
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_long_label,
     font_scaled,
     small_font_size,
     text_width,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.plots.topology import influence_scale, share_ticks
+from dfl_unlearn.reporting.plots.topology import influence_scale, set_influence_ticks
 from dfl_unlearn.reporting.results.figures.influence import (
     InfluenceView,
     arrival_rounds,
     hop_shares,
-    lowest_share,
-    share_map,
+    influence_by_peer_and_round,
+    influence_scale_floor,
+    log_spaced_trace_rows,
     share_rows,
-    spaced_rows,
 )
 from dfl_unlearn.reporting.results.figures.series import Series, series_rows
 from dfl_unlearn.reporting.results.view import ResultsView
@@ -75,7 +75,7 @@ def influence_hops(view: InfluenceView, figure: Figure) -> None:
     axes = figure.subplots()
     draw_hops(axes, curves)
     axes.axhline(1 / n, label=f"uniform {percent(1 / n)}", **EVEN)
-    axes.set_ylim(lowest_share(n), 1.3)
+    axes.set_ylim(influence_scale_floor(n), 1.3)
     axes.set_xlim(trace.rounds[0], max(trace.rounds[-1], trace.rounds[0] + 1))
     log_axis(axes, "x")
     log_axis(axes, "y", percent)
@@ -96,10 +96,10 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     """
     trace, labels = view.influence(), view.topology.labels
     n = len(view.topology.members)
-    shown = share_map(trace, _MOST_COLUMNS)
+    shown = influence_by_peer_and_round(trace, _MOST_COLUMNS)
     order, shares = shown.peers, shown.shares
     # Clip to the palest colour; white is reserved for exactly 0.
-    shares = np.where(shares > 0, np.maximum(shares, lowest_share(n)), np.nan)
+    shares = np.where(shares > 0, np.maximum(shares, influence_scale_floor(n)), np.nan)
     width, narrow = available_width(figure)
     names = _peer_names(labels, order, 0.36 * width)
     height = 0.9 + 0.135 * len(names) if names else 2.8 if narrow else 4.3
@@ -127,8 +127,10 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
         "fraction of the influence\nwhite: not reached", size=small_font_size()
     )
     bar.outline.set_visible(False)
-    share_ticks(bar.ax, n, which="y")
-    keep_rows(figure, lambda: share_rows(view, spaced_rows(trace, _MOST_COLUMNS)))
+    set_influence_ticks(bar.ax, n, which="y")
+    keep_rows(
+        figure, lambda: share_rows(view, log_spaced_trace_rows(trace, _MOST_COLUMNS))
+    )
 
 
 @plots.register("influence-front")

@@ -26,7 +26,7 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     keep_rows,
     resize,
 )
-from dfl_unlearn.reporting.plots.paper.text import (
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_long_label,
     font_scaled,
     small_font_size,
@@ -68,7 +68,7 @@ class _BarColumn:
     full: float | None = None
     reference: float = math.nan
 
-    def place(self, value: float) -> float:
+    def relative_position(self, value: float) -> float:
         """Return the relative position of a finite value in the column, from 0 to 1."""
         ends = [0.0, self.full or 0.0, *filter(math.isfinite, self.values)]
         return (value - min(ends)) / (max(ends) - min(ends) or 1.0)
@@ -270,15 +270,15 @@ class _TablePainter:
             if not scored and not row.outcome:
                 continue
             if scored and row.outcome and not rows[k - 1].outcome:
-                self._rule(0.3)
+                self._draw_horizontal_rule(0.3)
             self.y += self._air
             for x, column in zip(starts, columns, strict=False):
                 self._draw_cell(x, step - self._gap, column, rows, k)
             self.y += self._draw_name(names[k], claims[k], starts[-1])
-        self._rule(0.8)
+        self._draw_horizontal_rule(0.8)
 
     def _draw_header(self, starts: Sequence[float], titles: Sequence[str]) -> None:
-        self._rule(0.8, after=0)
+        self._draw_horizontal_rule(0.8, after=0)
         self.y += self._air + _text_block_height(titles, small_font_size())
         for x, title in zip(starts, titles, strict=True):
             self._write(
@@ -287,7 +287,7 @@ class _TablePainter:
                 title,
                 small_font_size(),
             )
-        self._rule(0.5)
+        self._draw_horizontal_rule(0.5)
 
     def _draw_name(self, name: str, claim: str, x: float) -> float:
         """Write a row's name and guarantee, and return the row's height."""
@@ -321,16 +321,16 @@ class _TablePainter:
         bars = [(column.full, _TRACK)] if column.full else []
         bars.append((value, dict(_FILLS.get(row.status, _YARDSTICK))))
         for end, look in bars:
-            start, stop = (x + column.place(at) * width for at in (0, end))
+            start, stop = (x + column.relative_position(at) * width for at in (0, end))
             bar = Rectangle((start, top), stop - start, thick, linewidth=0.6)
             bar.update(look | {"hatch": 2 * look.get("hatch", "") or None})
             bar.set_hatch_linewidth(0.4)
             self.axes.add_artist(bar).set(clip_on=False, in_layout=False)
         if math.isfinite(column.reference):
-            at = x + column.place(column.reference) * width
+            at = x + column.relative_position(column.reference) * width
             self._stroke([at, at], [top - 0.25 * thick, top + 1.25 * thick], 0.8)
 
-    def _rule(self, points: float, after: float = 1) -> None:
+    def _draw_horizontal_rule(self, points: float, after: float = 1) -> None:
         self.y += after * self._air
         self._stroke([0, self.width], [self.y, self.y], points)
 

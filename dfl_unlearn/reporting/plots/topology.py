@@ -13,6 +13,7 @@ from matplotlib.figure import Figure
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import GREY, INFLUENCE, peer_label, percent
+from dfl_unlearn.reporting.plots.paper.draw_topology import draw_network, node_positions
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     add_title,
@@ -20,8 +21,7 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     keep_rows,
     resize,
 )
-from dfl_unlearn.reporting.plots.paper.network import draw_network, node_positions
-from dfl_unlearn.reporting.plots.paper.text import (
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_long_label,
     font_scaled,
     small_font_size,
@@ -31,7 +31,7 @@ from dfl_unlearn.reporting.plots.paper.text import (
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figures.influence import (
     InfluenceView,
-    lowest_share,
+    influence_scale_floor,
     share_rows,
 )
 from dfl_unlearn.topology.graph import Topology
@@ -43,8 +43,8 @@ __all__ = [
     "influence_scale",
     "node_positions",
     "rows_for_rounds",
-    "select_rows",
-    "share_ticks",
+    "select_snapshot_rows",
+    "set_influence_ticks",
     "topology",
 ]
 
@@ -73,7 +73,7 @@ def topology(
     few = network.n <= _SMALL and network.positions is None
     columns, count = (2, 4) if narrow else (5, 5) if few else (3, 6)
     if rounds is None:
-        shown = select_rows(trace, count)
+        shown = select_snapshot_rows(trace, count)
     else:
         shown = rows_for_rounds(trace, rounds, 1, _MOST_PANELS)
     rows = -(-len(shown) // columns)
@@ -130,18 +130,18 @@ def influence_colorbar(figure: Figure, axes: Axes, network: Topology, key: str) 
     """Draw the horizontal influence colour bar with a caption below."""
     scale = ScalarMappable(norm=influence_scale(network.n), cmap=INFLUENCE)
     figure.colorbar(scale, axes, orientation="horizontal").outline.set_visible(False)
-    share_ticks(axes, len(network.members), which="x")
+    set_influence_ticks(axes, len(network.members), which="x")
     axes.set_xlabel(key, fontsize=small_font_size())
 
 
 def influence_scale(n: int) -> LogNorm:
     """Return the logarithmic colour scale for fractions among ``n`` peers."""
-    return LogNorm(vmin=lowest_share(n), vmax=1.0)
+    return LogNorm(vmin=influence_scale_floor(n), vmax=1.0)
 
 
-def share_ticks(axes: Axes, n: int, which: str) -> None:
+def set_influence_ticks(axes: Axes, n: int, which: str) -> None:
     """Tick powers of ten and 1/N on a colour bar along ``which`` (x or y) axis."""
-    low = lowest_share(n)
+    low = influence_scale_floor(n)
     ticks = [t for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5) if t >= low]
     # 1/N is labelled, so drop ticks close enough to overlap it.
     near = 0.45
@@ -157,7 +157,7 @@ def share_ticks(axes: Axes, n: int, which: str) -> None:
     axis.set_tick_params(labelsize=small_font_size())
 
 
-def select_rows(trace: InfluenceTrace, count: int) -> list[int]:
+def select_snapshot_rows(trace: InfluenceTrace, count: int) -> list[int]:
     """Select up to ``count`` ascending rows of a trace that illustrate the spread.
 
     Returns:
@@ -198,6 +198,7 @@ def rows_for_rounds(
             )
     if any(b <= a for a, b in pairwise(rounds)):
         raise InvalidArgumentError(
-            f"rounds: must be ascending, got {validate.show(list(rounds))}; sort them"
+            f"rounds: must be ascending, got {validate.safe_repr(list(rounds))}; sort "
+            "them"
         )
     return [place[int(t)] for t in rounds]

@@ -28,10 +28,10 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     legend_below,
     resize,
 )
-from dfl_unlearn.reporting.plots.paper.text import (
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_long_label,
     font_scaled,
-    row_names,
+    wrapped_row_labels,
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figures.series import (
@@ -47,7 +47,7 @@ from dfl_unlearn.reporting.results.figures.training import (
     consensus_curve,
     label_by_trainer,
     score_curves,
-    traffic_curves,
+    score_vs_bytes_curves,
 )
 from dfl_unlearn.reporting.results.view import ResultsView
 
@@ -64,7 +64,9 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     resize(figure, width, high)
     if scores.final:
         part = 0.36 if narrow else 0.24
-        names, row = row_names((one.name for one in scores.final), part * width)
+        names, row = wrapped_row_labels(
+            (one.name for one in scores.final), part * width
+        )
         rows, frame = row * len(names), font_scaled(0.75)  # title, ticks and label
         if narrow:
             left, right = figure.subplots(2, 1, height_ratios=[high - frame, rows])
@@ -105,12 +107,12 @@ def accuracy_bytes(view: ResultsView, figure: Figure) -> None:
 
     ``plot`` also accepts a list or a dictionary of runs for this figure.
     """
-    runs_by_bytes(label_by_trainer([view.run]), figure)
+    draw_accuracy_vs_bytes(label_by_trainer([view.run]), figure)
 
 
-def runs_by_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
+def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
     """Draw ``accuracy-bytes`` with one line per run and a marker at its end."""
-    curves, first = traffic_curves(runs), next(iter(runs.values()))
+    curves, first = score_vs_bytes_curves(runs), next(iter(runs.values()))
     width, narrow = available_width(figure)
     resize(figure, width, font_scaled(2.3 if narrow else 2.9))
     axes = figure.subplots()

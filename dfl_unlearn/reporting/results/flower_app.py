@@ -27,19 +27,19 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
 from dfl_unlearn.reporting.results.figures.series import Floats
-from dfl_unlearn.simulation.folder.record_files import (
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import open_folder
+from dfl_unlearn.simulation.folder.topology_and_history import (
     read_topology,
     topology_entry,
     write_topology,
 )
-from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.run_io import open_folder
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 if TYPE_CHECKING:
-    from dfl_unlearn.flower.network import AppNetwork
+    from dfl_unlearn.flower.run_app_on_peers import AppNetwork
 
 _LOG = logging.getLogger(__name__)
 
@@ -139,8 +139,8 @@ class AppView:
             if told["format"] != _FORMAT:
                 raise StoreCorruptError(
                     f"{folder.path(APP)}: format must be {_FORMAT}, got "
-                    f"{validate.show(told['format'])}; read it with the version that "
-                    "wrote it"
+                    f"{validate.safe_repr(told['format'])}; read it with the version "
+                    "that wrote it"
                 )
             topology = read_topology(folder, {**told, "forgotten": []})
             norms = stored["influence"].numpy().reshape(told["rounds"], topology.n)
@@ -225,7 +225,7 @@ class AppView:
         if peer is not None and self.topology.member(peer) != self.source_peer:
             raise InvalidArgumentError(
                 f"peer: must be {self.source_peer}, whose influence was stored, got "
-                f"{validate.show(peer)}; use AppView.of(network, forget_peer=...)"
+                f"{validate.safe_repr(peer)}; use AppView.of(network, forget_peer=...)"
             )
         if positions is None:
             return self
@@ -289,7 +289,7 @@ def check_output_folder(path: Path, *, shared: bool = False) -> None:
     """Reject a folder that is not writable, or is non-empty and not ``shared``."""
     there = next(p for p in (path, *path.absolute().parents) if os.path.lexists(p))
     if not there.is_dir() or not os.access(there, os.R_OK | os.W_OK):
-        got = f"no writable folder at {validate.clean(str(there))}"
+        got = f"no writable folder at {validate.strip_control_chars(str(there))}"
     elif shared or there != path:
         return
     elif path.is_symlink():
@@ -299,8 +299,8 @@ def check_output_folder(path: Path, *, shared: bool = False) -> None:
     else:
         return
     raise InputFileError(
-        f"{validate.clean(str(path))}: must be a {'' if shared else 'new or empty '}"
-        f"folder, got {got}; choose another"
+        f"{validate.strip_control_chars(str(path))}: must be a "
+        f"{'' if shared else 'new or empty '}folder, got {got}; choose another"
     )
 
 

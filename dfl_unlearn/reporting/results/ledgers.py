@@ -13,8 +13,8 @@ from dfl_unlearn.errors import CorruptStateError, DflUnlearnError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
-    read_network,
     read_state,
+    read_topology_config_round,
     stored_ledger_head,
 )
 from dfl_unlearn.unlearning.contracts import label_of
@@ -104,7 +104,7 @@ class RunLedgers:
         ``owner`` and ``observer`` (possibly a colluding set) filter the rows. Epsilon
         is reported at the total ``delta``, by default that of the run's privacy budget.
         """
-        topology, config, round = read_network(self.folder.root)
+        topology, config, round = read_topology_config_round(self.folder.root)
         rounds = min(round, config.rounds)
         found = {}
         for title in self.places:

@@ -14,7 +14,10 @@ from dfl_unlearn._core.stats import format_bytes, round_up
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest, describe_request
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.training.convergence import clearly_better, convergence_warning
+from dfl_unlearn.engine.training.convergence_warnings import (
+    convergence_warning,
+    is_score_clearly_better,
+)
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS, certificate_status
@@ -317,7 +320,7 @@ def _table_notes(
                 f"counted in its row: {gradients} gradients, {sent}, {seconds} of "
                 "simulated time."
             )
-    if sign := convergence_warning(run) or _describe_excess_gain(
+    if sign := convergence_warning(run) or _describe_beating_baselines(
         run, yardsticks, tried
     ):
         yield (
@@ -356,7 +359,7 @@ def _condition_notes(certificate: Certificate) -> Iterator[str]:
             yield f"Conditional: {reason}."
 
 
-def _describe_excess_gain(
+def _describe_beating_baselines(
     run: TrainedRun, yardsticks: Sequence[Row], tried: Sequence[Row]
 ) -> str:
     """Name a protocol that clearly beats the original and retrained model, or ""."""
@@ -372,7 +375,7 @@ def _describe_excess_gain(
         tried = [r for r in tried if r.scores.get(CLASS, 1) <= again[CLASS] + 0.01]
         yardsticks = yardsticks[1:]
     best = max(tried, key=score, default=yardsticks[-1])
-    if clearly_better(run, score(best), max(map(score, yardsticks))):
+    if is_score_clearly_better(run, score(best), max(map(score, yardsticks))):
         return f"{best.name} does better on the test set than retraining"
     return ""
 

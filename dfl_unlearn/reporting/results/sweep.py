@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dfl_unlearn._core.key_value import settings_line
+from dfl_unlearn._core.key_value import format_settings_line
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.tables.metric_table import (
     COLUMNS,
@@ -35,9 +35,9 @@ from dfl_unlearn.reporting.results.sweep_cases import (
     shown,
 )
 from dfl_unlearn.reporting.results.sweep_join import joined_cases, unique_names
-from dfl_unlearn.reporting.results.sweep_protocols import Attempt, read_attempts
-from dfl_unlearn.reporting.results.sweep_rows import NAME, CaseRows, read_rows
-from dfl_unlearn.reporting.results.sweep_tables import write_tables
+from dfl_unlearn.reporting.results.sweep_metrics_reader import NAME, CaseRows, read_rows
+from dfl_unlearn.reporting.results.sweep_protocol_labels import Attempt, read_attempts
+from dfl_unlearn.reporting.results.sweep_table_export import write_tables
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -195,7 +195,7 @@ class SweepView:
         case's point, so pivot tables average over seeds only.
         """
         columns = {name: _column_to_list(column) for name, column in self._rows.items()}
-        columns["run"] = [self._point_lines[case] for case in columns["case"]]
+        columns["run"] = [self._point_labels[case] for case in columns["case"]]
         return ResultsTable.from_columns(columns)
 
     @cached_property
@@ -272,7 +272,9 @@ class SweepView:
         points = self._points.assign(sweep=self.sweeps).groupby(
             self._points.index.map(self._point_numbers), sort=False
         )
-        return summarize(self._rows, self._point_numbers, points.first(), self._claims)
+        return summarize(
+            self._rows, self._point_numbers, points.first(), self._guarantees
+        )
 
     @cached_property
     def networks(self) -> "pd.DataFrame":
@@ -327,11 +329,11 @@ class SweepView:
         return pd.DataFrame(columns, index=names)
 
     @cached_property
-    def _point_lines(self) -> dict[str, str]:
+    def _point_labels(self) -> dict[str, str]:
         """The point of each case, formatted as ``axis=value``."""
         joined = len(self.folders) > 1
         return {
-            case.name: settings_line(
+            case.name: format_settings_line(
                 ({"sweep": sweep} if joined else {})
                 | {axis: shown(value) for axis, value in case.point.items()}
             )
@@ -358,7 +360,7 @@ class SweepView:
         ]
 
     @property
-    def _claims(self) -> "pd.DataFrame":
+    def _guarantees(self) -> "pd.DataFrame":
         """The certificate status and epsilon of each attempt."""
         import pandas as pd
 

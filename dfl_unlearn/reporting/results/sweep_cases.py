@@ -53,7 +53,7 @@ class Refused:
     def __str__(self) -> str:
         """Return request, protocol and reason in one line."""
         text = f"{self.request} by {self.protocol}: {self.error}: {self.message}"
-        return validate.clean(text)
+        return validate.strip_control_chars(text)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,7 +146,7 @@ def read_plan(root: Path) -> Mapping[str, Any]:
         if plan["format"] not in (1, PLAN_FORMAT):
             raise UnsupportedFormatError(
                 f"{place}: must have the format 1 or {PLAN_FORMAT}, got "
-                f"{validate.show(plan['format'])}; read it with the version that "
+                f"{validate.safe_repr(plan['format'])}; read it with the version that "
                 "wrote it"
             )
         _check_plan(plan)
@@ -164,7 +164,7 @@ def _check_plan(plan: Mapping[str, Any]) -> None:
     for entry in plan["cases"]:
         _check_type(str, case=entry["case"])
         if not _NAME.fullmatch(entry["case"]):
-            raise ValueError(f"the case name {validate.show(entry['case'])}")
+            raise ValueError(f"the case name {validate.safe_repr(entry['case'])}")
         _check_counts(seed=entry["seed"])
         _check_type(dict, point=entry["point"])
         if set(entry["point"]) != set(plan["axes"]):
@@ -200,7 +200,9 @@ def _load_case(
         known = {
             "status": "failed",
             "seconds": failure["seconds"],
-            "error": validate.clean(f"{failure['error']}: {failure['message']}"),
+            "error": validate.strip_control_chars(
+                f"{failure['error']}: {failure['message']}"
+            ),
         }
     return Case(
         name=entry["case"],
@@ -218,7 +220,8 @@ def _read_case(place: Path) -> dict[str, Any]:
     if told["format"] != FORMAT:
         raise UnsupportedFormatError(
             f"{place}: must have the format {FORMAT}, got "
-            f"{validate.show(told['format'])}; read it with the version that wrote it"
+            f"{validate.safe_repr(told['format'])}; read it with the version that "
+            "wrote it"
         )
     _check_type(str, digest=told["digest"])
     seconds = _check_seconds(told["seconds"])
@@ -255,7 +258,9 @@ def _check_type(kind: type, **named: object) -> None:
     """Check that values read from a file have exactly this type."""
     for name, value in named.items():
         if type(value) is not kind:
-            raise TypeError(f"{name} is {validate.show(value)}, not a {kind.__name__}")
+            raise TypeError(
+                f"{name} is {validate.safe_repr(value)}, not a {kind.__name__}"
+            )
 
 
 def _check_counts(**named: object) -> None:
@@ -271,7 +276,7 @@ def _check_seconds(value: object) -> float | None:
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"seconds is {validate.show(value)}, not a number")
+        raise TypeError(f"seconds is {validate.safe_repr(value)}, not a number")
     if value < 0:
         raise ValueError(f"seconds is {value}")
     return float(value)

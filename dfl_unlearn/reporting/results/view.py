@@ -7,7 +7,7 @@ from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
-from dfl_unlearn._core.stored_fields import to_tables
+from dfl_unlearn._core.stored_fields import settings_to_dicts
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest, describe_request
 from dfl_unlearn.engine.config import trainers
@@ -201,14 +201,14 @@ class ResultsView:
         """
         if self.given is not None:
             return self.given
-        if metrics not in self._measured:
-            self._measured[metrics] = tuple(
+        if metrics not in self._metrics_cache:
+            self._metrics_cache[metrics] = tuple(
                 evaluate_each(self.outcomes, (), optional=metrics)
             )
-        return self._measured[metrics]
+        return self._metrics_cache[metrics]
 
     @cached_property
-    def _measured(self) -> dict[tuple[str, ...], tuple[ResultsTable, ...]]:
+    def _metrics_cache(self) -> dict[tuple[str, ...], tuple[ResultsTable, ...]]:
         return {}
 
     @cached_property
@@ -279,7 +279,7 @@ def plain(value: object) -> Any:
         JSON values. A registered trainer includes its name under ``use``; an unknown
         object becomes its class name.
     """
-    return to_tables(
+    return settings_to_dicts(
         value, (trainers,), entries=_all_fields, scalar=_scalar_or_type_name
     )
 

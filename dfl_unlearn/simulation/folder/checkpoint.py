@@ -28,13 +28,13 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn._core.crash_test_hook import crash_if_requested
 from dfl_unlearn._core.files.atomic import create_file, sync_folder, to_json, writing
 from dfl_unlearn._core.files.corruption import SENSELESS
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
-from dfl_unlearn._core.kill_hook import crash_if_requested
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.failures.round_faults import FaultCounter
-from dfl_unlearn.engine.training.progress import Array, TrainingSnapshot
+from dfl_unlearn.engine.training.resumable_state import Array, TrainingSnapshot
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DataMismatchError,
@@ -45,9 +45,9 @@ from dfl_unlearn.errors import (
     StoreWriteError,
     UnsafeFormatError,
 )
-from dfl_unlearn.simulation.folder.record_files import ROUND
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import LEDGER, stored_ledger_head
+from dfl_unlearn.simulation.folder.topology_and_history import ROUND
 
 _log = logging.getLogger(__name__)
 
@@ -126,12 +126,12 @@ def load_latest_checkpoint(
     first round with the same random keys.
     """
     remove_partial_checkpoints(folder)
-    failures, older = _earlier_failures(folder), []
+    failures, older = _invalid_checkpoint_notes(folder), []
     for done, place in _list_checkpoints(folder):
         try:
             known, arrays = _read_verified(folder, place, identity)
             states = _read_record_snapshots(folder, known)
-            with _as_corrupt(place):
+            with _reraise_as_corrupt(place):
                 FaultCounter.of(known["faults"])
                 head = stored_ledger_head(known)
                 progress = TrainingSnapshot.from_arrays(
@@ -182,9 +182,9 @@ def check_same_training(here: Mapping[str, Any], there: Mapping[str, Any]) -> No
     for path, a, b in _differences(here, there, "training"):
         if path != "training.rounds":
             raise ConfigMismatchError(
-                f"{path} is {validate.show(a)} here but {validate.show(b)} in the "
-                "checkpoint; resume with the settings the run began with, or start a "
-                "new run"
+                f"{path} is {validate.safe_repr(a)} here but {validate.safe_repr(b)} "
+                "in the checkpoint; resume with the settings the run began with, or "
+                "start a new run"
             )
 
 
@@ -297,7 +297,7 @@ def _list_checkpoints(folder: RunFolder) -> list[tuple[int, Path]]:
     return sorted(found, reverse=True)
 
 
-def _earlier_failures(folder: RunFolder) -> list[str]:
+def _invalid_checkpoint_notes(folder: RunFolder) -> list[str]:
     home = folder.path(CHECKPOINTS)
     places = sorted(home.glob("*.bad*")) if home.is_dir() else []
     return [f"{place.name}: marked invalid earlier" for place in places]
@@ -320,7 +320,7 @@ def _read_verified(
 ) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Read and verify a checkpoint's manifest and arrays."""
     rel = f"{CHECKPOINTS}/{place.name}"
-    with _as_corrupt(place):
+    with _reraise_as_corrupt(place):
         known = folder.read_json(f"{rel}/{_MANIFEST}")
         if known["format"] != FORMAT:
             raise StoreCorruptError(f"format must be {FORMAT}, got {known['format']}")
@@ -363,7 +363,7 @@ def _read_record_snapshots(
 ) -> dict[int, Tensor]:
     """Read and verify the record snapshots that a checkpoint lists."""
     states = {}
-    with _as_corrupt(folder.path("record")):
+    with _reraise_as_corrupt(folder.path("record")):
         for rel, digest in known["record"].items():
             params = folder.read_tensors(rel)["params"]
             if _hash(params) != digest:
@@ -373,7 +373,7 @@ def _read_record_snapshots(
 
 
 @contextmanager
-def _as_corrupt(place: Path) -> Iterator[None]:
+def _reraise_as_corrupt(place: Path) -> Iterator[None]:
     """Convert errors about missing or malformed content to ``StoreCorruptError``."""
     try:
         yield
@@ -381,7 +381,7 @@ def _as_corrupt(place: Path) -> Iterator[None]:
         raise
     except (FileNotFoundError, *SENSELESS) as bad:
         raise StoreCorruptError(
-            f"{place}: {type(bad).__name__} {validate.clean(str(bad))}"
+            f"{place}: {type(bad).__name__} {validate.strip_control_chars(str(bad))}"
         ) from bad
     except InputFileError as error:
         if not isinstance(error.__cause__, FileNotFoundError) and error.__cause__:

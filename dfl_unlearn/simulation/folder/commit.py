@@ -93,7 +93,7 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
                 f"{folder.root}/{FINAL}: must read back as written, got different "
                 "bytes; the disk is faulty, nothing was removed"
             )
-    _copy_personal(folder, f"{at}/personal.safetensors", after.get("personal"))
+    _copy_personal_state(folder, f"{at}/personal.safetensors", after.get("personal"))
     folder.write_json("done.json", {"digest": after["state"], "format": 1})
     folder.remove_leftovers()  # may hold states, too
     own = folder.read_json(f"{at}/outcome.json")["reference"]
@@ -166,7 +166,7 @@ def _copy_ledger(folder: RunFolder, at: str, after: Mapping[str, Any]) -> None:
         folder.write_bytes(LEDGER, charged, private=True)
 
 
-def _copy_personal(folder: RunFolder, source: str, digest: str | None) -> None:
+def _copy_personal_state(folder: RunFolder, source: str, digest: str | None) -> None:
     """Copy the attempt's personal state to the run, or remove the run's if none.
 
     Raises:

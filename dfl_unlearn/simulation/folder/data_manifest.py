@@ -15,14 +15,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dataclass_parsing import declared_settings, read_strict
+from dfl_unlearn._core.dataclass_parsing import (
+    declared_settings,
+    parse_dataclass_strict,
+)
 from dfl_unlearn._core.stored_fields import MEANT
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.extractors.with_features import replace_with_features
-from dfl_unlearn.data.float_labels import integer_targets, to_classification
-from dfl_unlearn.data.peers import PeerData, count_shared_names
+from dfl_unlearn.data.float_labels import distinct_integer_targets, to_classification
+from dfl_unlearn.data.peers import PeerData, count_matching_peer_names
 from dfl_unlearn.data.poisoning import BackdoorSettings
 from dfl_unlearn.errors import DflUnlearnError, MissingInputError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -68,12 +71,16 @@ def mark_forgotten(data: PeerData, known: Mapping[str, Any]) -> PeerData:
     return replace(data, dropped=mask("dropped"), vacated=mask("vacated"))
 
 
-def arrange_as_trained(data: PeerData, manifest: Mapping[str, Any]) -> PeerData:
+def restore_peer_and_class_order(
+    data: PeerData, manifest: Mapping[str, Any]
+) -> PeerData:
     """Return the data with the peer order and class labels that the run used."""
     labels = manifest["topology"]["labels"]
-    if count_shared_names(data, labels) == data.n == len(labels):
+    if count_matching_peer_names(data, labels) == data.n == len(labels):
         data = data.arranged(labels)
-    if manifest["data"].get("about", {}).get("classes") and integer_targets(data):
+    if manifest["data"].get("about", {}).get("classes") and distinct_integer_targets(
+        data
+    ):
         data = to_classification(data)
     return data
 
@@ -98,9 +105,11 @@ def rebuild_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
     if "about" in known or "num_classes" not in takes or options.get("num_classes"):
         data = PeerData.load(**{**recipe, "dataset_options": options})
         if planted is not None:
-            data = read_strict(BackdoorSettings, planted, "manifest.json").into(data)
+            data = parse_dataclass_strict(
+                BackdoorSettings, planted, "manifest.json"
+            ).into(data)
         if features is not None:
-            asked = read_strict(FeatureOptions, features, "manifest.json")
+            asked = parse_dataclass_strict(FeatureOptions, features, "manifest.json")
             data = replace_with_features(data, _locate_extractor(folder, asked))
         return data
     # Version 0.1.0 always derived the number of classes from the largest label.
@@ -122,15 +131,16 @@ def check_same_data(
         return
     files = ", ".join(_locate_files(folder, known).values())
     remedy = (
-        f"{validate.clean(files)} has changed since training: restore the old file"
+        f"{validate.strip_control_chars(files)} has changed since training: restore "
+        "the old file"
         if files
         else f"pass the data that the run was trained on, {_describe_data(known)}"
     )
     if "features" in (known["recipe"] or {}):
         remedy += (
             "; if samples and extractor are unchanged, another device or batch size "
-            "has rounded the features differently: copy the features that the run "
-            f"was trained on into {validate.clean(str(features_folder()))}"
+            "has rounded the features differently: copy the features that the run was "
+            f"trained on into {validate.strip_control_chars(str(features_folder()))}"
         )
     raise error(
         f"{folder.root}/manifest.json: data must have the fingerprint "
@@ -144,7 +154,9 @@ def _describe_data(known: Mapping[str, Any]) -> str:
     if about is None:
         return "arrays"
     size = f"{about['rows']} samples of shape {tuple(about['shape'])}"
-    return validate.clean(f"{about['name']!r}, {size} at {about['peers']} peers")
+    return validate.strip_control_chars(
+        f"{about['name']!r}, {size} at {about['peers']} peers"
+    )
 
 
 def _path_options(recipe: Mapping[str, Any]) -> dict[str, str]:

@@ -36,7 +36,7 @@ class FolderLogHandler(logging.Handler):
         """Write one record; forked child processes write nothing."""
         if os.getpid() != self._process:
             return
-        message = validate.clean(record.getMessage())
+        message = validate.strip_control_chars(record.getMessage())
         line = to_json(
             LOG,
             {

@@ -18,8 +18,8 @@ from dfl_unlearn.errors import (
     MissingInputError,
     StoreCorruptError,
 )
+from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.models.linearized_model import (
     NAME,
     OWN,

@@ -158,10 +158,12 @@ class RunFolder:
             UnsafeFormatError: If a part of it is a symbolic link.
         """
         parts = rel.split("/")
-        if not {"", ".", ".."}.isdisjoint(parts) or rel != validate.clean(rel):
+        if not {"", ".", ".."}.isdisjoint(parts) or rel != validate.strip_control_chars(
+            rel
+        ):
             raise InvalidArgumentError(
-                f"path: must be inside the run folder, got {validate.show(rel)}; use "
-                "plain names separated by /"
+                f"path: must be inside the run folder, got {validate.safe_repr(rel)}; "
+                "use plain names separated by /"
             )
         place = str(self.root)
         for part in parts:
@@ -281,8 +283,9 @@ class RunFolder:
             return from_json(text)
         except ValueError as error:
             raise StoreCorruptError(
-                f"{self.path(rel)}: must be JSON, got {validate.clean(str(error))}; "
-                "the file is damaged, repeat the run"
+                f"{self.path(rel)}: must be JSON, got "
+                f"{validate.strip_control_chars(str(error))}; the file is damaged, "
+                "repeat the run"
             ) from error
 
     def write_tensors(
@@ -329,7 +332,8 @@ class RunFolder:
         except ValueError as error:
             raise StoreCorruptError(
                 f"{place}: must be an intact safetensors file, got "
-                f"{validate.clean(str(error))}; it is damaged, repeat the run"
+                f"{validate.strip_control_chars(str(error))}; it is damaged, repeat "
+                "the run"
             ) from error
 
     def remove_leftovers(self, rel: str = "") -> None:
@@ -422,5 +426,5 @@ class RunFolder:
 
     def _describe_lock_holder(self) -> str:
         text = self.path(_LOCK).read_bytes()[:80].decode(errors="replace").strip()
-        known = re.fullmatch(r"(\d+) (\S+)", validate.clean(text))
+        known = re.fullmatch(r"(\d+) (\S+)", validate.strip_control_chars(text))
         return f"pid {known[1]} since {known[2]}" if known else "another process"

@@ -34,7 +34,7 @@ from dfl_unlearn.engine.personal_state import (
 )
 from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.rounds.history import versions
+from dfl_unlearn.engine.rounds.evaluation_history import versions
 from dfl_unlearn.engine.run import CarriedOut, TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
@@ -47,25 +47,16 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree, noise_self_check
 from dfl_unlearn.simulation.folder.commit import FINAL, LEDGER, PERSONAL, recover_commit
 from dfl_unlearn.simulation.folder.data_manifest import (
-    arrange_as_trained,
     check_same_data,
     data_entry,
     mark_forgotten,
     rebuild_data,
+    restore_peer_and_class_order,
 )
 from dfl_unlearn.simulation.folder.format_version import FORMAT, NEXT, write_manifest
 from dfl_unlearn.simulation.folder.model_manifest import (
     read_model,
     write_initial_params,
-)
-from dfl_unlearn.simulation.folder.record_files import (
-    read_history,
-    read_record,
-    read_topology,
-    topology_entry,
-    write_history,
-    write_record,
-    write_topology,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.serialization import (
@@ -73,6 +64,15 @@ from dfl_unlearn.simulation.folder.serialization import (
     config_to_dict,
     request_from_dict,
     request_to_dict,
+)
+from dfl_unlearn.simulation.folder.topology_and_history import (
+    read_history,
+    read_record,
+    read_topology,
+    topology_entry,
+    write_history,
+    write_record,
+    write_topology,
 )
 from dfl_unlearn.topology.graph import Topology
 
@@ -86,19 +86,19 @@ __all__ = [
     "config_from_dict",
     "config_to_dict",
     "finish_run",
-    "has_keyed_noise",
+    "has_per_attempt_noise",
     "initial_manifest",
-    "load_personal",
+    "load_personal_state",
     "open_folder",
     "read_applied_requests",
     "read_data_and_model",
     "read_ledger",
     "read_manifest",
-    "read_network",
-    "read_parts",
-    "read_personal",
     "read_run",
     "read_state",
+    "read_topology_config_round",
+    "read_topology_data_model",
+    "read_verified_personal_state",
     "remove_unused_ledger",
     "request_from_dict",
     "request_to_dict",
@@ -209,7 +209,7 @@ def finish_run(
         run,
         folder=folder.root,
         refusals=run.refusals.kept_in(folder.path(REFUSALS)),
-        keyed=has_keyed_noise(manifest),
+        keyed=has_per_attempt_noise(manifest),
     )
 
 
@@ -300,26 +300,26 @@ def _read_finished_run(
         info=manifest["info"],
         carried_out=read_applied_requests(manifest),
         ahead=int(manifest.get("ahead", 0)),  # absent in older folders
-        personal=load_personal(folder, manifest, peers=data.n, size=model.size),
+        personal=load_personal_state(folder, manifest, peers=data.n, size=model.size),
         refusals=Refusals(folder.path(REFUSALS)),
-        keyed=has_keyed_noise(manifest),
+        keyed=has_per_attempt_noise(manifest),
     )
 
 
-def has_keyed_noise(manifest: Mapping[str, Any]) -> bool:
+def has_per_attempt_noise(manifest: Mapping[str, Any]) -> bool:
     """Return whether each attempt draws independent noise; see ``TrainedRun``."""
     return bool(manifest.get("keyed", False))  # absent in folders of version 0.1.0
 
 
-def load_personal(
+def load_personal_state(
     folder: RunFolder, manifest: Mapping[str, Any], *, peers: int, size: int
 ) -> Personal:
     """Load the personal state stored in a run folder."""
     known = manifest.get("personal")  # absent in older folders
-    return read_personal(folder, PERSONAL, known, peers=peers, size=size)
+    return read_verified_personal_state(folder, PERSONAL, known, peers=peers, size=size)
 
 
-def read_personal(
+def read_verified_personal_state(
     folder: RunFolder, rel: str, digest: object, *, peers: int, size: int
 ) -> Personal:
     """Read personal state and verify it against ``digest``.
@@ -332,8 +332,8 @@ def read_personal(
     found = unflatten_personal_state(folder.read_tensors(rel), peers, size)
     if (known := personal_digest(found)) != digest:
         raise StoreCorruptError(
-            f"{folder.path(rel)}: must have the digest {validate.show(digest)}, got "
-            f"{known}; the file was changed, unlearn again"
+            f"{folder.path(rel)}: must have the digest {validate.safe_repr(digest)}, "
+            f"got {known}; the file was changed, unlearn again"
         )
     return found
 
@@ -359,7 +359,7 @@ def read_data_and_model(
     The caller must verify the data's fingerprint.
     """
     data = rebuild_data(folder, manifest) if data is None else data
-    data = arrange_as_trained(data, manifest)
+    data = restore_peer_and_class_order(data, manifest)
     return mark_forgotten(data, manifest["data"]), read_model(
         folder, manifest, model, data
     )
@@ -386,7 +386,7 @@ def _read_run_digest(folder: RunFolder, manifest: Mapping[str, Any]) -> str:
     else:
         text = folder.read_json("done.json")["digest"]
     if not re.fullmatch("[0-9a-f]{64}", text):
-        raise ValueError(f"the digest {validate.show(text)}")
+        raise ValueError(f"the digest {validate.safe_repr(text)}")
     return str(text)
 
 
@@ -430,15 +430,16 @@ def read_manifest(folder: RunFolder) -> dict[str, Any]:
         if manifest.get("format") not in (1, FORMAT):
             raise StoreCorruptError(
                 f"{folder.root}/manifest.json: format must be 1 or {FORMAT}, got "
-                f"{validate.show(manifest.get('format'))}; read it with the version "
-                "that wrote it"
+                f"{validate.safe_repr(manifest.get('format'))}; read it with the "
+                "version that wrote it"
             )
         for name, number in manifest.get("formats", {}).items():  # absent in 0.1.0
             if number > FORMATS.get(name, 0):
                 raise StoreCorruptError(
-                    f"{folder.root}/{validate.clean(name)}: format must be at most "
-                    f"{FORMATS.get(name, 0)}, got {validate.show(number)}; read it "
-                    "with the version that wrote it"
+                    f"{folder.root}/{validate.strip_control_chars(name)}: format must "
+                    f"be at most {FORMATS.get(name, 0)}, got "
+                    f"{validate.safe_repr(number)}; read it with the version that "
+                    "wrote it"
                 )
     return manifest
 
@@ -457,7 +458,9 @@ def read_state(folder: RunFolder) -> tuple[dict[str, Any], PeerState]:
     return manifest, state
 
 
-def read_network(path: str | Path) -> tuple[Topology, SimulationConfig, int]:
+def read_topology_config_round(
+    path: str | Path,
+) -> tuple[Topology, SimulationConfig, int]:
     """Read a run's topology, configuration and current round, but not its data."""
     folder = RunFolder(path)
     manifest, state = read_state(folder)
@@ -466,7 +469,7 @@ def read_network(path: str | Path) -> tuple[Topology, SimulationConfig, int]:
         return read_topology(folder, manifest), config, state.round
 
 
-def read_parts(path: str | Path) -> tuple[Topology, PeerData, FlatModel]:
+def read_topology_data_model(path: str | Path) -> tuple[Topology, PeerData, FlatModel]:
     """Read the topology, data and model of a finished or unfinished run.
 
     The samples of committed requests are marked as forgotten.

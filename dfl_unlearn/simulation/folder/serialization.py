@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, cast
 
-from dfl_unlearn._core.stored_fields import stored_fields, to_tables
+from dfl_unlearn._core.stored_fields import settings_to_dicts, stored_fields
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import (
@@ -30,14 +30,16 @@ def config_to_dict(config: SimulationConfig) -> dict[str, Any]:
     if config.schedule is not None:
         config = replace(config, schedule=to_listed_schedule(config.schedule))
     _check_registered(config)
-    values: dict[str, Any] = to_tables(config, (trainers, fault_models, schedules))
+    values: dict[str, Any] = settings_to_dicts(
+        config, (trainers, fault_models, schedules)
+    )
     if config.schedule is None:  # omitted, as in older folders
         del values["schedule"]
     if config.device == "cpu":  # omitted, as in older folders
         del values["device"]
     if not config.local.known:
         values["local"]["use"] = foreign.name_of(config.local)
-    if _is_foreign(config.trainer):
+    if _is_third_party_trainer(config.trainer):
         values["trainer"]["use"] = foreign.name_of(config.trainer)
     return values
 
@@ -64,7 +66,7 @@ def config_from_dict(values: Mapping[str, Any]) -> SimulationConfig:
 
 def _check_registered(config: SimulationConfig) -> None:
     """Reject a configuration with unregistered parts, which cannot be stored."""
-    if not _is_foreign(config.trainer):
+    if not _is_third_party_trainer(config.trainer):
         trainers.name_of(config.trainer)
     for model in config.faults.models:
         fault_models.name_of(model)
@@ -79,11 +81,11 @@ def _check_registered(config: SimulationConfig) -> None:
         )
 
 
-def _is_foreign(trainer: object) -> bool:
+def _is_third_party_trainer(trainer: object) -> bool:
     return hasattr(trainer, "trusted") and trainers.find(trainer) is None
 
 
-def _foreign_from_dict(given: dict[str, Any]) -> Any:
+def _third_party_from_dict(given: dict[str, Any]) -> Any:
     """Rebuild third-party local steps or a trainer without importing their code."""
     kind: Any = foreign.get(given.pop("use"))
     return kind.stored(**given)
@@ -91,14 +93,14 @@ def _foreign_from_dict(given: dict[str, Any]) -> Any:
 
 def _trainer_from_dict(given: dict[str, Any]) -> Any:
     if given["use"] not in trainers and given["use"] in foreign:
-        return _foreign_from_dict(given)
+        return _third_party_from_dict(given)
     return trainers.build(given.pop("use"), **given)
 
 
 def _local_steps_from_dict(values: Mapping[str, Any]) -> LocalSteps:
     given = {name: _lists_to_tuples(value) for name, value in values.items()}
     if "use" in given:
-        return cast(LocalSteps, _foreign_from_dict(given))
+        return cast(LocalSteps, _third_party_from_dict(given))
     return LocalSteps(**given)
 
 

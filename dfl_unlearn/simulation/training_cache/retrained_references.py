@@ -22,22 +22,28 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.history import history_to_rows, rows_to_history
-from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.training.progress import TrainingSnapshot
-from dfl_unlearn.engine.training.protocol_timer import (
-    count_seconds,
-    untimed,
-    work_clock,
+from dfl_unlearn.engine.rounds.evaluation_history import (
+    history_to_rows,
+    rows_to_history,
 )
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training.protocol_timer import (
+    add_cached_work_seconds,
+    read_work_clock,
+    untimed,
+)
+from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import retrain
-from dfl_unlearn.simulation.training_cache.index import TrainingIndex
-from dfl_unlearn.simulation.training_cache.reuse import has_digest, training_ledger
+from dfl_unlearn.simulation.training_cache.reuse_training import (
+    has_digest,
+    training_ledger,
+)
+from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.simulation.training_cache.training_key import (
-    new_occasion,
+    new_cache_session_id,
     training_key,
 )
 
@@ -57,7 +63,7 @@ def reusing_references(occasion: str | None = None) -> Iterator[None]:
 
     Outside it, retraining is always computed, so replaying an attempt is a real check.
     """
-    token = _OCCASION.set(_OCCASION.get() or occasion or new_occasion())
+    token = _OCCASION.set(_OCCASION.get() or occasion or new_cache_session_id())
     try:
         yield
     finally:
@@ -73,7 +79,7 @@ def retrain_cached(
 ) -> TrainedRun:
     """Call ``retrain``, or load its result from the run's folder if cached.
 
-    A cache hit advances ``work_clock`` by the duration of the original retraining.
+    A cache hit advances ``read_work_clock`` by the duration of the original retraining.
     """
     key = None if seed_offset else _retraining_key(run, data)
     if key is None or run.folder is None:
@@ -82,7 +88,7 @@ def retrain_cached(
         found = _find_reference(run.folder, key, run, data)
     if found is None:
         return _retrain_timed(key, run, data, execution)
-    count_seconds(float(found.info["seconds"]))
+    add_cached_work_seconds(float(found.info["seconds"]))
     return found
 
 
@@ -173,9 +179,9 @@ def _retraining_key(run: TrainedRun, data: PeerData) -> str | None:
 def _retrain_timed(
     key: str, run: TrainedRun, data: PeerData, execution: ExecutionConfig | None
 ) -> TrainedRun:
-    began = work_clock()
+    began = read_work_clock()
     reference = retrain(run, data, execution=execution)
-    seconds = work_clock() - began
+    seconds = read_work_clock() - began
     return replace(reference, info={**reference.info, "seconds": seconds, _KEY: key})
 
 

@@ -24,7 +24,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.kernels.selection import select_kernel
 from dfl_unlearn.engine.personal_state import tensors_digest
-from dfl_unlearn.engine.rounds.history import describe_arithmetic
+from dfl_unlearn.engine.rounds.evaluation_history import describe_numerics
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.models.flat import FlatModel
@@ -43,7 +43,7 @@ _SELF_CONTAINED = tuple(
 """Subpackages whose classes neither wrap external programs nor download weights."""
 
 
-def new_occasion() -> str:
+def new_cache_session_id() -> str:
     """Return a unique id for a period in which code and files do not change."""
     return uuid.uuid4().hex
 
@@ -65,7 +65,7 @@ def training_key(
     """
     if model.recipe is None or model.recipe.get("network") == OWN:
         return None
-    lasting = all(map(_is_self_contained, (config, model, model.recipe)))
+    lasting = all(map(_is_defined_by_package_alone, (config, model, model.recipe)))
     if not lasting and config.private is not None:
         return None
     try:
@@ -74,7 +74,7 @@ def training_key(
         return None
     named = select_kernel(data, model, config, kernel)
     with limited_threads(named.blas_threads):
-        arithmetic = describe_arithmetic(model, named)
+        arithmetic = describe_numerics(model, named)
     facts = [
         [manifest[name] for name in _IDENTITY],
         [manifest["data"]["fingerprint"], _data_metadata(data)],
@@ -96,7 +96,7 @@ def _data_metadata(data: PeerData) -> dict[str, Any]:
     }
 
 
-def _is_self_contained(value: object) -> bool:
+def _is_defined_by_package_alone(value: object) -> bool:
     """Return whether the package's source alone determines a setting's meaning."""
     if value is None or isinstance(value, int | float):
         return True
@@ -104,12 +104,12 @@ def _is_self_contained(value: object) -> bool:
         is_file = os.path.isfile(value) or os.sep in value
         return value not in ADDED_NAMES and not is_file
     if isinstance(value, Mapping):
-        return all(map(_is_self_contained, value.values()))
+        return all(map(_is_defined_by_package_alone, value.values()))
     if isinstance(value, tuple | list | frozenset):
-        return all(map(_is_self_contained, value))
+        return all(map(_is_defined_by_package_alone, value))
     inner = fields(value) if is_dataclass(value) else ()
     return type(value).__module__.startswith(_SELF_CONTAINED) and all(
-        _is_self_contained(getattr(value, each.name)) for each in inner
+        _is_defined_by_package_alone(getattr(value, each.name)) for each in inner
     )
 
 

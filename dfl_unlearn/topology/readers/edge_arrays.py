@@ -128,7 +128,7 @@ def check_weight(weight: object, edge: str, source: str) -> None:
     good = isinstance(weight, numbers.Real) and not isinstance(weight, bool)
     value = float(weight) if isinstance(weight, numbers.Real) else math.nan
     if not good or not (math.isfinite(value) and value > 0):
-        shown = f"{value:g}" if good else validate.show(weight)
+        shown = f"{value:g}" if good else validate.safe_repr(weight)
         raise TopologyError(
             f"{source}: edge {edge}: weight must be positive and finite, got {shown}"
         )
@@ -286,7 +286,7 @@ def build_networkx_graph(links: EdgeArrays) -> nx.Graph:
 
 def format_edge(u: object, v: object, arrow: str = "\N{EN DASH}") -> str:
     """Format an edge for a message, without control characters."""
-    ends = [validate.clean(str(end))[:80] for end in (u, v)]
+    ends = [validate.strip_control_chars(str(end))[:80] for end in (u, v)]
     return arrow.join(ends)
 
 

@@ -108,7 +108,7 @@ def _fields_are_vertices(table: TextTable, k: int, *ends: int) -> bool:
 
 
 def _warn_skipped_rows(table: TextTable, rows: int, where: str) -> None:
-    shown = validate.show(" ".join(table.row(0)))
+    shown = validate.safe_repr(" ".join(table.row(0)))
     more = f" and {rows - 1} more" if rows > 1 else ""
     warn_user(f"{where}: line {table.lines[0]}: left out {shown}{more}: not an edge")
 
@@ -143,7 +143,7 @@ def drop_size_line(links: EdgeArrays, table: TextTable, where: str) -> EdgeArray
     if not numbered and _are_consecutive(links.names):
         return links  # it supplies the vertex number that the other rows lack
     known_size = used[links.heads[0]]
-    if counted == n and size in {rows, _count_vertex_pairs(rest)}:
+    if counted == n and size in {rows, _count_distinct_edges(rest)}:
         if (
             known_size
             and counted != size
@@ -180,7 +180,7 @@ def drop_size_line(links: EdgeArrays, table: TextTable, where: str) -> EdgeArray
     return links
 
 
-def _count_vertex_pairs(links: EdgeArrays) -> int:
+def _count_distinct_edges(links: EdgeArrays) -> int:
     """Return the number of distinct unordered vertex pairs."""
     low = np.minimum(links.tails, links.heads)
     return len(np.unique(low * links.n + np.maximum(links.tails, links.heads)))

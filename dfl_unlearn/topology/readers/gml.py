@@ -30,7 +30,7 @@ def read_gml(text: str, where: str) -> nx.Graph:
         if token[0][0] not in '"#[]' and not _WORD.fullmatch(token[0]):
             raise InputFileError(
                 f"{where}: must hold keys, numbers and strings separated by spaces, "
-                f"got {validate.show(token[0])}; write numbers as 12 or 0.5e3"
+                f"got {validate.safe_repr(token[0])}; write numbers as 12 or 0.5e3"
             )
         if depth > MAX_DEPTH:
             raise InputTooLargeError(
@@ -68,6 +68,7 @@ def _parse_gml(text: str) -> nx.Graph:
 
 def _raise_parse_error(where: str, error: Exception) -> NoReturn:
     raise InputFileError(
-        f"{where}: cannot be read as GML ({validate.clean(str(error))[:200]}); "
-        "save the graph again as GraphML"
+        f"{where}: cannot be read as GML "
+        f"({validate.strip_control_chars(str(error))[:200]}); save the graph again as "
+        "GraphML"
     ) from error

@@ -89,7 +89,7 @@ def read_graph(
             "directed: must not be set together with make_undirected, got both; "
             "choose one"
         )
-    where = validate.clean(str(path))
+    where = validate.strip_control_chars(str(path))
     kind = path.suffix.lower()
     if kind in _CODE:
         raise UnsafeFormatError(
@@ -104,7 +104,7 @@ def read_graph(
     if kind not in _READERS and kind not in _TEXTS:
         raise UnsupportedFormatError(
             f"{where}: must end in one of {', '.join(sorted([*_READERS, *_TEXTS]))} "
-            f"or .toml, got {validate.show(kind)}; save the graph as GraphML, or "
+            f"or .toml, got {validate.safe_repr(kind)}; save the graph as GraphML, or "
             "rename an edge list to .edges"
         )
     data = read_bytes(
@@ -170,8 +170,8 @@ def _node_labels(graph: nx.Graph, where: str) -> tuple[str, ...] | None:
     for label in given:
         if not isinstance(label, str | int | float | None):
             raise TopologyError(
-                f"{where}: a node must have one label, got {validate.show(label)}; "
-                "remove the others"
+                f"{where}: a node must have one label, got "
+                f"{validate.safe_repr(label)}; remove the others"
             )
     return None if None in given else tuple(map(str, given))
 
@@ -183,7 +183,7 @@ def _normalize_names(names: tuple[str, ...], where: str) -> tuple[str, ...]:
         return names
     plain = tuple(unicodedata.normalize("NFC", to_single_line(name)) for name in names)
     for name in plain:
-        if validate.clean(name) != name:
+        if validate.strip_control_chars(name) != name:
             raise TopologyError(
                 f"{where}: node names must have no control characters, "
                 f"got {ascii(name)[:200]}; rename the node"

@@ -69,8 +69,8 @@ def _decode_declared_encoding(data: bytes, name: str, where: str) -> str:
     single = _SINGLE_BYTE.fullmatch(codec)
     if not single and not _MANY_BYTES.fullmatch(codec):
         raise InputFileError(
-            f"{where}: must declare a text encoding, got {validate.show(name)}; save "
-            "it as UTF-8"
+            f"{where}: must declare a text encoding, got {validate.safe_repr(name)}; "
+            "save it as UTF-8"
         )
     if single and not data.isascii():
         try:
@@ -138,7 +138,8 @@ def _read_xml_graph(
     ) as error:
         raise InputFileError(
             f"{where}: cannot be read as {kind} "
-            f"({validate.clean(str(error))[:200]}); save the graph again as GraphML"
+            f"({validate.strip_control_chars(str(error))[:200]}); save the graph again "
+            "as GraphML"
         ) from error
     # NetworkX silently skips elements of other namespaces.
     seen = graph.number_of_nodes(), graph.number_of_edges()
@@ -198,7 +199,7 @@ class _XmlValidator:
         if self.kind == "GraphML" and self.default not in ("directed", "undirected"):
             raise TopologyError(
                 f"{self.where}: edgedefault must be directed or undirected, got "
-                f"{validate.show(self.default)}; set it to one of these"
+                f"{validate.safe_repr(self.default)}; set it to one of these"
             )
         check_graph_size(len(self.nodes), self.edges, source=self.where)
         for end, (u, v) in self.ends.items():
@@ -231,7 +232,7 @@ class _XmlValidator:
             node = attributes.get("id", "")
             if node in self.nodes:
                 raise TopologyError(
-                    f"{self.where}: node {validate.show(node)} is declared twice; "
+                    f"{self.where}: node {validate.safe_repr(node)} is declared twice; "
                     "give every node its own id"
                 )
             self.nodes.add(node)
@@ -276,7 +277,7 @@ def try_parse_float(text: str) -> float | str:
 
 def reject_undeclared_node(where: str, edge: str, node: str) -> NoReturn:
     """Raise ``TopologyError`` for an edge to an undeclared vertex."""
-    name = validate.clean(str(node))[:200]
+    name = validate.strip_control_chars(str(node))[:200]
     raise TopologyError(
         f"{where}: edge {edge}: node {name!r} is not declared; declare it as a node "
         "or correct the edge"

@@ -82,6 +82,6 @@ def _build_matrix(
 def _raise_format_error(where: str, got: str) -> NoReturn:
     raise InputFileError(
         f"{where}: must begin with '%%MatrixMarket matrix', its form and size, and "
-        f"have as many values as that says, got {validate.show(got)}; write it with "
-        "scipy.io.mmwrite"
+        f"have as many values as that says, got {validate.safe_repr(got)}; write it "
+        "with scipy.io.mmwrite"
     )

@@ -48,8 +48,8 @@ def check_no_punctuation(links: EdgeArrays, where: str) -> None:
         link = int(np.flatnonzero((links.tails == k) | (links.heads == k))[0])
         raise TopologyError(
             f"{links.format_location(where, link)}: must be 'u v' or 'u v weight', got "
-            f"the name {validate.show(name)}; remove punctuation around and between "
-            "names, and save adjacency lists as .adjlist"
+            f"the name {validate.safe_repr(name)}; remove punctuation around and "
+            "between names, and save adjacency lists as .adjlist"
         )
 
 
@@ -114,7 +114,7 @@ def _warn_similar_names(names: list[str], where: str) -> None:
         other = known.setdefault(key, name)
         if other != name:
             warn_user(
-                f"{where}: {validate.show(other)} and {validate.show(name)} are two "
-                "peers; make the names identical if they are one"
+                f"{where}: {validate.safe_repr(other)} and {validate.safe_repr(name)} "
+                "are two peers; make the names identical if they are one"
             )
             return

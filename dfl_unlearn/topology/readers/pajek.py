@@ -115,5 +115,5 @@ def _combine_edges_and_arcs(
 def _reject_line(where: str, number: int, line: str) -> NoReturn:
     raise InputFileError(
         f"{where}: line {number}: must be a vertex, an edge or the header of such a "
-        f"section, got {validate.show(line)}; save only the network as .net"
+        f"section, got {validate.safe_repr(line)}; save only the network as .net"
     )

@@ -82,8 +82,8 @@ def read_table(text: str, where: str) -> TextTable:
     """Split a text into rows and columns."""
     text = text.replace("\r\n", "\n").replace("\r", "\n").rstrip() + "\n"
     return (
-        _parse_regular(text)
-        or _parse_nearly_regular(text)
+        _parse_uniform_rows(text)
+        or _parse_nearly_uniform_rows(text)
         or _parse_general(text, where)
     )
 
@@ -93,7 +93,7 @@ def reject_line(
 ) -> NoReturn:
     """Raise ``TopologyError`` for a line that cannot be parsed."""
     raise TopologyError(
-        f"{where}: line {line}: must be {needed}, got {validate.show(got)}"
+        f"{where}: line {line}: must be {needed}, got {validate.safe_repr(got)}"
         + (f"; {remedy}" if remedy else "")
     )
 
@@ -101,7 +101,7 @@ def reject_line(
 # --- fast path for regular files --------------------------------------------------
 
 
-def _parse_regular(text: str) -> TextTable | None:
+def _parse_uniform_rows(text: str) -> TextTable | None:
     """Parse rows with equal numbers of simple fields in bulk, else return None."""
     start, line = 0, 1
     comments = []
@@ -151,7 +151,7 @@ def _parse_regular(text: str) -> TextTable | None:
     )
 
 
-def _parse_nearly_regular(text: str) -> TextTable | None:
+def _parse_nearly_uniform_rows(text: str) -> TextTable | None:
     """Extend the fast path to other separators and to braces after every row."""
     if any(mark in text for mark in _COMMENTS):
         return None
@@ -162,12 +162,12 @@ def _parse_nearly_regular(text: str) -> TextTable | None:
         else:
             parts = _BRACES.split(text)
             bare, braces = "\n".join(parts[::2]), parts[1::2]
-        found = _parse_regular(bare) if len(braces) == rows else None
+        found = _parse_uniform_rows(bare) if len(braces) == rows else None
         return found and replace(found, extras=dict(enumerate(braces)))
     mark = ", " if "," in text else ";"
     if mark not in text or text[:4].lower() == "sep=":
         return None
-    found = _parse_regular(text.replace(mark, ","))
+    found = _parse_uniform_rows(text.replace(mark, ","))
     return found and replace(found, separator=mark[0])
 
 
@@ -201,7 +201,7 @@ def _parse_general(text: str, where: str) -> TextTable:
         if not plain:
             gap = gap or len(lines)
         elif found := _ERROR.match(plain):
-            _reject_error_value(where, number, found[0])
+            _reject_spreadsheet_error(where, number, found[0])
         elif plain.startswith(_COMMENTS):
             if not lines:
                 comments.append(plain)
@@ -298,11 +298,11 @@ def _split_on_whitespace(line: str, where: str, number: int) -> list[str]:
         found = _TOKEN.findall(line)
         stop = next((k for k, (_, w) in enumerate(found) if w[:1] == "#"), len(found))
         if stop < len(found) and _ERROR.fullmatch(found[stop][1]):
-            _reject_error_value(where, number, found[stop][1])
+            _reject_spreadsheet_error(where, number, found[stop][1])
         words = [quoted or word for quoted, word in found[:stop]]
     elif "#" in line:
         if error := re.search(r"(?<=\s)" + _ERROR.pattern, line):
-            _reject_error_value(where, number, error[0])
+            _reject_spreadsheet_error(where, number, error[0])
         before, _, _ = line.partition("#")
         words = before.split()
         # Accept 1#comment, but do not silently truncate a name such as C#.
@@ -342,7 +342,7 @@ def _split_on_separator(
             if "#" not in field:
                 continue
             if found := _ERROR.match(field):
-                _reject_error_value(where, number, found[0])
+                _reject_spreadsheet_error(where, number, found[0])
             if '"' in line or (found := _NUMBERED.fullmatch(field)) is None:
                 continue
             if _HEADS_A_COMMENT.fullmatch(found[1]):
@@ -371,7 +371,7 @@ def _reject_ambiguous_line(where: str, line: int, got: str) -> NoReturn:
     )
 
 
-def _reject_error_value(where: str, line: int, got: str) -> NoReturn:
+def _reject_spreadsheet_error(where: str, line: int, got: str) -> NoReturn:
     reject_line(
         where,
         line,

@@ -85,7 +85,7 @@ class ChangingNetwork(ABC):
     def at(self, t: int) -> Topology:
         """Return the topology of gossip round ``t``."""
         validate.integer(t=t, at_least=0)
-        self._check_fitted()
+        self._check_peer_count_set()
         turn, recent = self._topology_index(t), self._topology_cache
         if turn not in recent:
             found = self._validate_topology(self.network(t), t)
@@ -99,7 +99,7 @@ class ChangingNetwork(ABC):
         """Return a cache key that only rounds with the same topology share."""
         return t
 
-    def _check_fitted(self) -> None:
+    def _check_peer_count_set(self) -> None:
         if not self.n:
             raise InvalidArgumentError(
                 "n: must be given to use a schedule outside a run, got none; use "
@@ -165,6 +165,8 @@ class RandomNetwork(ChangingNetwork):
         return RngTree(self.seed or 0).numpy("schedule", who="network", round=t)
 
 
-def stable_permutation(count: int, draws: np.random.Generator) -> NDArray[np.int64]:
+def version_stable_permutation(
+    count: int, draws: np.random.Generator
+) -> NDArray[np.int64]:
     """Return a random permutation that is the same in all NumPy versions."""
     return np.argsort(draws.random(count), kind="stable")

@@ -22,7 +22,10 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import Stochastic
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.topology.simple_graph import check_graph_size
-from dfl_unlearn.topology.time_varying.base import RandomNetwork, stable_permutation
+from dfl_unlearn.topology.time_varying.base import (
+    RandomNetwork,
+    version_stable_permutation,
+)
 from dfl_unlearn.topology.time_varying.snapshot import Pairs, topology_from_weights
 
 _SWITCHES = 8  # average number of switches per edge
@@ -130,13 +133,13 @@ def _random_regular_edges(n: int, degree: int, draws: np.random.Generator) -> Pa
     if degree > 1:
         for _ in range(round(_SWITCHES / (1 - degree / n) ** 2)):
             edges = _switch_edges(edges, n, draws)
-    return np.asarray(stable_permutation(n, draws)[edges])
+    return np.asarray(version_stable_permutation(n, draws)[edges])
 
 
 def _switch_edges(edges: Pairs, n: int, draws: np.random.Generator) -> Pairs:
     """Pair up edges and replace a-b, c-d by a-d, c-b if the graph stays simple."""
     count, half = len(edges), len(edges) // 2
-    edges = edges[stable_permutation(count, draws)]
+    edges = edges[version_stable_permutation(count, draws)]
     tails, heads = np.where(draws.random(count) < 0.5, edges.T, edges.T[::-1])
     partner = np.arange(count)
     partner[:half] += half

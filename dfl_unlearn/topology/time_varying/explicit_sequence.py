@@ -154,7 +154,7 @@ class ListedNetworks(ChangingNetwork):
     @cached_property
     def _kinds_and_components(self) -> tuple[set[Stochastic], int]:
         """The kinds of stochasticity used, and the component count of the union."""
-        self._check_fitted()
+        self._check_peer_count_set()
         kinds, union = set(), csr_array((self.n, self.n))
         for network in map(self._parse_topology, range(len(self.networks))):
             kinds.add(network.stochastic)
@@ -171,7 +171,7 @@ class ListedNetworks(ChangingNetwork):
             if link is None or bool(link[4]) != weighted:
                 raise InvalidArgumentError(
                     f"{where}: must be links such as 0-1 or 0>1, all or none with a "
-                    f"weight as in 0>1:0.5, got {validate.show(word)}"
+                    f"weight as in 0>1:0.5, got {validate.safe_repr(word)}"
                 )
             sender, taker = int(link[1]), int(link[3])
             arcs[sender, taker] = float(link[4] or 1)

@@ -75,15 +75,21 @@ class BaseGraph(ChangingNetwork):
 
     @cached_property
     def _mixing_matrices(self) -> list[csr_array]:
-        self._check_fitted()
+        self._check_peer_count_set()
         n, base = self.n, min(self.degree + 1, self.n)
         smooth = math.prod(_grid_sides(n, base))
         if smooth == n:
-            return _grid_rounds(n, base)
+            return _mixing_matrices_by_factors(n, base)
         rest = n // smooth
-        factored = [_mix_along_axis(w, outer=smooth) for w in _digit_rounds(rest, base)]
-        factored += [_mix_along_axis(w, inner=rest) for w in _grid_rounds(smooth, base)]
-        return min(factored, _digit_rounds(n, base), key=len)
+        factored = [
+            _mix_along_axis(w, outer=smooth)
+            for w in _mixing_matrices_by_digits(rest, base)
+        ]
+        factored += [
+            _mix_along_axis(w, inner=rest)
+            for w in _mixing_matrices_by_factors(smooth, base)
+        ]
+        return min(factored, _mixing_matrices_by_digits(n, base), key=len)
 
 
 def _grid_sides(n: int, base: int) -> list[int]:
@@ -102,7 +108,7 @@ def _mix_along_axis(weights: csr_array, *, outer: int = 1, inner: int = 1) -> cs
     return csr_array(kron(eye_array(outer), within, format="csr"))
 
 
-def _grid_rounds(n: int, base: int) -> list[csr_array]:
+def _mixing_matrices_by_factors(n: int, base: int) -> list[csr_array]:
     """Return the mixing matrices that average n peers if n has only small factors."""
     rounds, inner = [], 1
     for side in _grid_sides(n, base):
@@ -115,16 +121,19 @@ def _grid_rounds(n: int, base: int) -> list[csr_array]:
     return rounds
 
 
-def _digit_rounds(n: int, base: int) -> list[csr_array]:
+def _mixing_matrices_by_digits(n: int, base: int) -> list[csr_array]:
     """Return the mixing matrices that average any number of peers (steps 1 to 3)."""
     powers = [base**p for p in reversed(range(n.bit_length()))]
     parts = [(n // size % base, size) for size in powers if n // size % base]
     whole = [
-        _grid_rounds(groups * size, base) or [_averaging_matrix(1)]
+        _mixing_matrices_by_factors(groups * size, base) or [_averaging_matrix(1)]
         for groups, size in parts
     ]
     grouped = [
-        [_mix_along_axis(w, outer=groups) for w in _grid_rounds(size, base)]
+        [
+            _mix_along_axis(w, outer=groups)
+            for w in _mixing_matrices_by_factors(size, base)
+        ]
         or [_averaging_matrix(groups)]
         for groups, size in parts
     ]

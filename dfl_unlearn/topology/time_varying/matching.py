@@ -16,7 +16,10 @@ from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.topology.simple_graph import check_connected
-from dfl_unlearn.topology.time_varying.base import RandomNetwork, stable_permutation
+from dfl_unlearn.topology.time_varying.base import (
+    RandomNetwork,
+    version_stable_permutation,
+)
 from dfl_unlearn.topology.time_varying.snapshot import (
     Pairs,
     as_edge_array,
@@ -74,10 +77,12 @@ class RandomMatching(RandomNetwork):
         """Return the pairs of round ``t``."""
         draws = self.draws(t)
         if self.links is None:
-            return stable_permutation(self.n, draws)[self.n % 2 :].reshape(-1, 2)
+            return version_stable_permutation(self.n, draws)[self.n % 2 :].reshape(
+                -1, 2
+            )
         free, taken = [True] * self.n, []
         for i, j in self._candidate_pairs[
-            stable_permutation(len(self._candidate_pairs), draws)
+            version_stable_permutation(len(self._candidate_pairs), draws)
         ].tolist():
             if free[i] and free[j]:
                 free[i] = free[j] = False

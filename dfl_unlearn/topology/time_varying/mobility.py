@@ -57,7 +57,7 @@ class Mobility(RandomNetwork):
 
     def positions(self, t: int) -> NDArray[np.float64]:
         """Return the peers' positions in round ``t``, shape ``(N, 2)``, in [0, 1]."""
-        self._check_fitted()
+        self._check_peer_count_set()
         period, peers = self.travel + self.pause, np.arange(self.n)
         way, since = divmod(t, period)
         places = np.stack([self.draws(way + k).random((self.n, 2)) for k in (1, 2, 3)])

@@ -34,7 +34,7 @@ def as_edge_array(given: Any, n: int, where: str) -> Pairs:
     if pairs.shape[1:] != (2,) or pairs.dtype.kind not in "iu":
         raise InvalidTypeError(
             f"{where}: must be pairs of peer indices or a graph of them, got "
-            f"{validate.show(given)}; e.g. [(0, 1), (2, 3)], or "
+            f"{validate.safe_repr(given)}; e.g. [(0, 1), (2, 3)], or "
             "networkx.from_numpy_array(matrix) for an adjacency matrix"
         )
     if (strangers := pairs[(pairs < 0) | (pairs >= n)]).size:

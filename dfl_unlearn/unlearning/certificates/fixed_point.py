@@ -35,9 +35,12 @@ from torch import Tensor
 from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.rounds.local_training import peer_scale
+from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps, theory_violation
+from dfl_unlearn.engine.trainers.dsgd_assumptions import (
+    deviations_from_dsgd,
+    theory_violation,
+)
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.tracing.batch_derivatives import BatchLoss
 
@@ -79,14 +82,14 @@ SETTINGS = (
 
 def check_is_dsgd(config: SimulationConfig, rule: str) -> None:
     """Reject training other than D-SGD; ``rule`` is the start of the message."""
-    if found := theory_gaps(config):
+    if found := deviations_from_dsgd(config):
         raise UnsupportedRequestError(
             f"{rule} for a run trained with {' and '.join(found.values())}; it is "
             "derived for d-sgd"
         )
 
 
-def check_fixed_point(run: TrainedRun) -> None:
+def check_fixed_point_applies(run: TrainedRun) -> None:
     """Reject runs to which the fixed-point analysis does not apply."""
     found = fixed_point_violations(run)
     if found:
@@ -105,18 +108,20 @@ class FixedPointEquation:
 
     def __init__(self, run: TrainedRun, data: PeerData | None = None) -> None:
         """Set up the equation on ``data``, by default the run's own data."""
-        check_fixed_point(run)
+        check_fixed_point_applies(run)
         self._run = run
         self._data = run.data if data is None else data
         local = run.config.local
         self.rate = local.learning_rate
-        self._scale = peer_scale(self._data, run.config.peer_weighting, run.topology)
+        self._scale = peer_objective_weights(
+            self._data, run.config.peer_weighting, run.topology
+        )
         # A peer without samples only relays: it takes no step, so it has no decay.
         self._decay = self._scale * run.model.l2 + np.where(
             self._scale > 0, local.weight_decay, 0.0
         )
         self._loss = BatchLoss(run.model, run.data.store)
-        self.contraction, self.largest = self._eigenvalues()
+        self.contraction, self.largest = self._curvature_bounds()
 
     @property
     def rows(self) -> int:
@@ -184,7 +189,7 @@ class FixedPointEquation:
             chunks.append((peers, index, filled / counted[peers][:, None]))
         return chunks
 
-    def _eigenvalues(self) -> tuple[float, float]:
+    def _curvature_bounds(self) -> tuple[float, float]:
         """Return mu and L."""
         topology = self._run.topology.of_members()
         decay = self.rate * self._decay[self._run.topology.members]
@@ -235,7 +240,7 @@ class StackedPath:
     gossip_rounds: int
 
 
-def linearized_gossip(
+def solve_newton_system_by_gossip(
     equation: FixedPointEquation, state: Tensor, right: Tensor, *, tolerance: float
 ) -> tuple[Tensor, int]:
     """Solve (I - W + rate H) D = right using only exchanges between neighbours.
@@ -283,7 +288,9 @@ def stacked_newton(
     for step in range(most_steps):
         if norms[-1] == 0.0 or (step >= least_steps and norms[-1] <= target):
             break
-        move, taken = linearized_gossip(equation, x, -rest, tolerance=tolerance)
+        move, taken = solve_newton_system_by_gossip(
+            equation, x, -rest, tolerance=tolerance
+        )
         rounds += taken
         for halving in range(31):
             candidate = x + move * 0.5**halving

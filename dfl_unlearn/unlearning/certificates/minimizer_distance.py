@@ -34,7 +34,7 @@ from torch import Tensor
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.rounds.objective import objective_sample_weights
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 
 
@@ -68,7 +68,9 @@ class GradientRemoval:
         """Return ``|r(theta)|`` in float64, reading only the owners' samples."""
         theta = theta.double()
         decay = -(self.kappa - 1) * model.l2 * theta
-        vector = decay + self._data_part(model, data, theta, self.coefficients)
+        vector = decay + self._weighted_gradient_sum(
+            model, data, theta, self.coefficients
+        )
         return float(torch.linalg.vector_norm(vector))
 
     def local_norm_bound(
@@ -90,7 +92,7 @@ class GradientRemoval:
         room = 0.0
         for owner in owners:
             mine = np.where(data.owner == owner, self.coefficients, 0.0)
-            taken = self._data_part(model, data, theta, mine)
+            taken = self._weighted_gradient_sum(model, data, theta, mine)
             length = float(torch.linalg.vector_norm(taken))
             room = max(room, length * float(total / np.abs(mine).sum()))
         return room + (self.kappa - 1) * model.l2 * float(theta.norm())
@@ -100,7 +102,7 @@ class GradientRemoval:
     ) -> dict[int, Tensor]:
         """Return each owner's local part of r, ``(P,)``, without the l2 term."""
         return {
-            int(owner): self._data_part(
+            int(owner): self._weighted_gradient_sum(
                 model, data, theta, np.where(data.owner == owner, self.coefficients, 0)
             )
             for owner in np.unique(data.owner[self.coefficients != 0])
@@ -111,7 +113,7 @@ class GradientRemoval:
         return -(self.kappa - 1) * model.l2 * theta
 
     @staticmethod
-    def _data_part(
+    def _weighted_gradient_sum(
         model: FlatModel,
         data: PeerData,
         theta: Tensor,

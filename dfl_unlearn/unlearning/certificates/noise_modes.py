@@ -16,7 +16,7 @@ NOT_REPEATABLE = (
 """Note of every outcome with secure noise."""
 
 
-def grid_assumptions(
+def secure_noise_assumptions(
     release: GaussianRelease, coordinates: int, *, of: str
 ) -> list[Assumption]:
     """Return the grid assumption of a secure release; empty for simulated noise."""
@@ -35,7 +35,7 @@ def grid_assumptions(
     ]
 
 
-def simulated_releases(ledger: PrivacyLedger) -> tuple[str, ...]:
+def requests_with_seeded_noise(ledger: PrivacyLedger) -> tuple[str, ...]:
     """Return the ids of the requests whose releases used noise from the seed."""
     found = {
         e.request_id: None
@@ -47,7 +47,7 @@ def simulated_releases(ledger: PrivacyLedger) -> tuple[str, ...]:
 
 def check_noise_not_mixed(run: TrainedRun, request: ForgetRequest) -> None:
     """Reject secure noise after noise that can be recomputed from the seed."""
-    earlier = simulated_releases(run.ledger)
+    earlier = requests_with_seeded_noise(run.ledger)
     if earlier:
         raise InsecureNoiseError(
             f"noise_mode: must be 'simulated' for request {request.request_id}, got "

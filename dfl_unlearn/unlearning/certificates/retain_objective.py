@@ -6,7 +6,7 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.newton import NewtonPath, newton_minimize
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 
 
 def network_objective(run: TrainedRun, data: PeerData | None = None) -> Objective:

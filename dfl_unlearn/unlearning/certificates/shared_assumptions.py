@@ -9,9 +9,12 @@ from dfl_unlearn.accounting.ledger.entries import EVERYONE, Scope
 from dfl_unlearn.accounting.mechanisms import Mechanism
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.training_exposure import training_messages_by_owner
-from dfl_unlearn.engine.messages.transport import Dissemination, broadcast_multiples
+from dfl_unlearn.engine.messages.transport import (
+    Dissemination,
+    multiples_after_broadcast,
+)
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
@@ -83,7 +86,11 @@ def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         known = {}
     if run.topology.server:
         # A custom strategy may select only some peers.
-        sent = f"up to {rounds}" if "trainer" in theory_gaps(run.config) else rounds
+        sent = (
+            f"up to {rounds}"
+            if "trainer" in deviations_from_dsgd(run.config)
+            else rounds
+        )
         parts.append(
             f"every owner sent {sent} to the server, and all peers received the "
             "averages"
@@ -220,7 +227,7 @@ def gossip_average_notes(
     """Return the certificate note for peers that receive multiples of a broadcast."""
     if how != "gossip_average":
         return ()
-    held = broadcast_multiples(run.topology, source, how)
+    held = multiples_after_broadcast(run.topology, source, how)
     return (
         f"after {run.topology.mixing_rounds()} rounds of averaging, peer i holds N "
         f"[W^J]_iu times {what}, between {held.min():.6g} and {held.max():.6g}; these "

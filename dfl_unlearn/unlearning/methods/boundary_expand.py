@@ -68,7 +68,7 @@ class BoundaryExpand:
             return same
         assert task.forget is not None
         work = LocalWork(task, rng)
-        extra = self._new_output(task, rng)
+        extra = self._shadow_class_params(task, rng)
         optimizer = work.optimizer(self.optimizer)
         beside = self.optimizer.build(extra)
         losses = []
@@ -88,7 +88,9 @@ class BoundaryExpand:
             losses.append(float(np.mean(seen)) if seen else float("nan"))
         return work.outcome(trace={"forget_loss": losses})
 
-    def _new_output(self, task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
+    def _shadow_class_params(
+        self, task: LocalTask[TensorBatch], rng: RngTree
+    ) -> Tensor:
         """Return the extra output's weights followed by its bias, ``(d + 1,)``."""
         assert task.forget is not None
         with torch.no_grad():

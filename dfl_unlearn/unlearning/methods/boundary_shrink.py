@@ -29,7 +29,6 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.single_model.importance import CUT
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -38,6 +37,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.parameter_importance import CUT
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork, descend
 
 

@@ -29,7 +29,7 @@ from dfl_unlearn.unlearning.methods.dual_optimizer import (
     DecoupledAdam,
     DualOptimizer,
     StateType,
-    check_adams,
+    check_moment_sharing,
 )
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -51,11 +51,11 @@ from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 ROUNDING = 17
 
 
-def _adamw() -> LocalOptimizer:
+def _default_adamw() -> LocalOptimizer:
     return LocalOptimizer(kind="adamw", learning_rate=1e-3, weight_decay=0.05)
 
 
-def _sgd() -> LocalOptimizer:
+def _default_sgd() -> LocalOptimizer:
     return LocalOptimizer(learning_rate=0.01, momentum=0.9, weight_decay=5e-4)
 
 
@@ -82,8 +82,8 @@ class DualOptim:
     """
 
     base: UnlearningMethod[TensorBatch] | str = "sfron"
-    forget_optimizer: LocalOptimizer = field(default_factory=_adamw)
-    retain_optimizer: LocalOptimizer = field(default_factory=_sgd)
+    forget_optimizer: LocalOptimizer = field(default_factory=_default_adamw)
+    retain_optimizer: LocalOptimizer = field(default_factory=_default_sgd)
     decouple_m: bool = True
     decouple_v: bool = True
     state_dtype: StateType = "params"
@@ -96,7 +96,7 @@ class DualOptim:
                 near = difflib.get_close_matches(self.base, able, n=1)
                 hint = f"did you mean {near[0]!r}? " if near else ""
                 raise UnknownNameError(
-                    f"base: {validate.show(self.base)} is not registered; {hint}"
+                    f"base: {validate.safe_repr(self.base)} is not registered; {hint}"
                     f"methods with two objectives: {', '.join(able)}"
                 )
             object.__setattr__(self, "base", methods.build(self.base))
@@ -113,7 +113,7 @@ class DualOptim:
         validate.of_type(bool, decouple_m=self.decouple_m, decouple_v=self.decouple_v)
         validate.one_of(get_args(StateType), state_dtype=self.state_dtype)
         if self._needs_decoupled_adam:
-            check_adams(
+            check_moment_sharing(
                 self.forget_optimizer,
                 self.retain_optimizer,
                 decouple_m=self.decouple_m,

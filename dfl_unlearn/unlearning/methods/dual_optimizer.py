@@ -147,7 +147,9 @@ class DecoupledAdam(DualOptimizer):
         generator: torch.Generator | None = None,
     ) -> None:
         """Initialize the moments to zero; a shared moment needs equal betas."""
-        check_adams(forget, retain, decouple_m=decouple_m, decouple_v=decouple_v)
+        check_moment_sharing(
+            forget, retain, decouple_m=decouple_m, decouple_v=decouple_v
+        )
         validate.one_of(get_args(StateType), state_dtype=state_dtype)
         if state_dtype == "bfloat16" and generator is None:
             raise InvalidHyperparameterError(
@@ -241,7 +243,7 @@ class _PerMomentAdam(torch.optim.Optimizer):
         return moment
 
 
-def check_adams(
+def check_moment_sharing(
     forget: LocalOptimizer,
     retain: LocalOptimizer,
     *,
@@ -277,13 +279,14 @@ def stochastic_round_bfloat16(value: Tensor, generator: torch.Generator) -> Tens
     return upper.view(torch.float32).bfloat16()
 
 
-def shared_variance(momentum: float, iterations: int) -> float:
+def shared_momentum_variance(momentum: float, iterations: int) -> float:
     r"""Return the variance of a parameter under one momentum buffer.
 
     This is for SGD with ``momentum`` alpha in [0, 1) and no dampening, after T >= 0
     ``iterations`` of one forget and one retain step, with learning rate 1 and
     independent gradients of mean 0 and variance 1: :math:`\sum_{i=0}^{2T-1} A_i^2` with
-    :math:`A_i = (1 - \alpha^{i+1}) / (1 - \alpha)`. It is at least ``dual_variance``.
+    :math:`A_i = (1 - \alpha^{i+1}) / (1 - \alpha)`. It is at least
+    ``dual_momentum_variance``.
 
     References:
         Zhong, Luo and Liu (2025), Theorem 3.5 (the inequality).
@@ -291,10 +294,11 @@ def shared_variance(momentum: float, iterations: int) -> float:
     return _variance(momentum, iterations, steps=2)
 
 
-def dual_variance(momentum: float, iterations: int) -> float:
+def dual_momentum_variance(momentum: float, iterations: int) -> float:
     r"""Return the variance of a parameter under two momentum buffers.
 
-    :math:`2 \sum_{i=0}^{T-1} A_i^2`, with the arguments of ``shared_variance``.
+    :math:`2 \sum_{i=0}^{T-1} A_i^2`, with the arguments of
+    ``shared_momentum_variance``.
     """
     return 2 * _variance(momentum, iterations, steps=1)
 

@@ -23,13 +23,16 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.single_model.importance import CUT, mean_squared_gradients
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
     unchanged,
+)
+from dfl_unlearn.unlearning.single_model.parameter_importance import (
+    CUT,
+    mean_squared_gradients,
 )
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 

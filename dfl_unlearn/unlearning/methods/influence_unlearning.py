@@ -29,7 +29,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient, woodbury
-from dfl_unlearn.models.curvature.operators import (
+from dfl_unlearn.models.curvature.objective_and_operators import (
     EmpiricalFisher,
     HessianOperator,
     LinearOperator,
@@ -37,7 +37,6 @@ from dfl_unlearn.models.curvature.operators import (
     sample_gradients,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.single_model.importance import CUT
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -45,6 +44,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
     unchanged,
 )
+from dfl_unlearn.unlearning.single_model.parameter_importance import CUT
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 _MOST_FLOATS = 2**25  # limit on per-sample gradients in memory: 256 MB
@@ -122,7 +122,7 @@ class InfluenceUnlearning:
                 iterations = 0
             else:
                 solution = conjugate_gradient(
-                    _MeteredOperator(self._operator(task), work),
+                    _MeteredOperator(self._curvature_operator(task), work),
                     v,
                     tolerance=self.tolerance,
                     max_iterations=self.max_iterations,
@@ -139,7 +139,7 @@ class InfluenceUnlearning:
             },
         )
 
-    def _operator(self, task: LocalTask[TensorBatch]) -> LinearOperator:
+    def _curvature_operator(self, task: LocalTask[TensorBatch]) -> LinearOperator:
         assert task.retain is not None
         make = EmpiricalFisher if self.curvature == "fisher" else HessianOperator
         return make(

@@ -55,7 +55,10 @@ from dfl_unlearn.unlearning.methods.manifold import (
     triplet_gap,
     triplet_loss,
 )
-from dfl_unlearn.unlearning.methods.mode_connectivity import bezier, fit_control
+from dfl_unlearn.unlearning.methods.mode_connectivity import (
+    bezier,
+    fit_bezier_control_point,
+)
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -345,7 +348,7 @@ class _ManifSmcRun:
             return squared_distance(z, self.kept_before[near]).mean()
 
         before = self.work.sample_gradients
-        control = fit_control(
+        control = fit_bezier_control_point(
             self.work,
             loss,
             len(near),

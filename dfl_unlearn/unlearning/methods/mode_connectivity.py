@@ -18,7 +18,7 @@ def bezier(start: Tensor, control: Tensor, end: Tensor, t: float) -> Tensor:
     return (1 - t) ** 2 * start + 2 * t * (1 - t) * control + t**2 * end
 
 
-def fit_control(
+def fit_bezier_control_point(
     work: LocalWork,
     loss: Callable[[Tensor], Tensor],
     rows: int,

@@ -82,17 +82,17 @@ class Retrain:
         used: set[TaskPart] = {"retain_inputs", "retain_labels"}
         if self.recipe is None:
             used.add("history")
-        if not self._from_record:
+        if not self._replays_recorded_training:
             used.add("fresh_start")
         return frozenset(used)
 
     @property
     def needs(self) -> frozenset[RecordPart]:
         """The recorded initial parameters, if they are reused."""
-        return frozenset({"initial_state"} if self._from_record else ())
+        return frozenset({"initial_state"} if self._replays_recorded_training else ())
 
     @property
-    def _from_record(self) -> bool:
+    def _replays_recorded_training(self) -> bool:
         return self.coupled and self.recipe is None
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
@@ -142,7 +142,7 @@ class Retrain:
         )
 
     def _initial_params(self, task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
-        if not self._from_record:
+        if not self._replays_recorded_training:
             assert task.fresh is not None
             return task.fresh(rng)
         assert task.history is not None

@@ -167,14 +167,14 @@ def _fit_closed_form(
     cost, counts = RidgeCost.of(data), dict(enumerate(data.retained.tolist()))
     counts = {peer: count for peer, count in counts.items() if count}
     theta = solve_ridge(RidgeSums.of(data, data.keep), data, run.model.l2)
-    work = routing.log_work(
-        transport, {i: m * cost.per_sample for i, m in counts.items()}
+    work = routing.log_gradient_counts(
+        transport, {i: m * cost.cost_per_sample for i, m in counts.items()}
     )
     payload = cost.sums_bytes(per_class=False)
     routing.gather_at_requester(
         transport, counts, root, "retained samples", sums_bytes=payload
     )
-    work += routing.log_work(transport, {root: cost.solve})
+    work += routing.log_gradient_counts(transport, {root: cost.solve})
     transport.broadcast(root, "model", run.state.params[0].nbytes, "tree")
     return _FittedModel(
         theta=theta,

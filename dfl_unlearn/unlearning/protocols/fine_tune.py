@@ -36,7 +36,7 @@ from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_of,
+    status_from_assumptions,
 )
 from dfl_unlearn.accounting.evidence import Evidence
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
@@ -244,7 +244,7 @@ class DescentBounds:
     rows: int
 
     @property
-    def told(self) -> tuple[str, ...]:
+    def evidence_note(self) -> tuple[str, ...]:
         """The a priori bound as an evidence note, since it depends on the data."""
         if self.predicted is None:
             return ()
@@ -293,7 +293,7 @@ def release_and_certify(
         FixedPointEquation(closed, data), run.state, state, protocol.rounds
     )
     transport.work(split_work_over_peers(descent.rows, data))
-    _check_cap(protocol, descent, state)
+    _check_distance_within_cap(protocol, descent, state)
     assumptions = _assumptions(protocol, run, request, descent)
     release = _calibrate(protocol)
     rows = release(
@@ -305,7 +305,7 @@ def release_and_certify(
         rng=rng,
         group_size=request.size(run.data) if protocol.disclose_m else None,
         scope="joint",
-        status=status_of(
+        status=status_from_assumptions(
             assumptions, adaptive=is_uncovered_adaptive(request, assumptions)
         ),
         assumptions=tuple(a.name for a in assumptions),
@@ -323,7 +323,7 @@ def release_and_certify(
         state=PeerState(params=rows.to(state.params.dtype), round=state.round),
         certificate=_certificate(protocol, run, request, assumptions, release),
         evidence=Evidence.of(
-            "fine-tune", request.request_id, assumptions, descent.told
+            "fine-tune", request.request_id, assumptions, descent.evidence_note
         ),
         cost=tuned.cost + Cost(sample_gradients=descent.rows),
         trace={"residual": np.array([descent.start, descent.end])},
@@ -337,7 +337,9 @@ def release_and_certify(
     )
 
 
-def _check_cap(protocol: FineTune, descent: DescentBounds, state: PeerState) -> None:
+def _check_distance_within_cap(
+    protocol: FineTune, descent: DescentBounds, state: PeerState
+) -> None:
     """Reject models not proven to be within the cap, before any budget is spent."""
     if not descent.distance <= protocol.residual_cap:
         raise ResidualExceedsCapError(

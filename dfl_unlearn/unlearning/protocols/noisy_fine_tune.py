@@ -191,7 +191,7 @@ class NoisyFineTune:
         rows = (ball.centre + ball.unit * noised).expand(data.n, -1)
         rounds = run.config.rounds if self.rounds is None else self.rounds
         state, gradients = run_recovery_rounds(
-            _from_round_zero(run, rounds, common=source is not None),
+            _with_fresh_schedule_and_noise(run, rounds, common=source is not None),
             data,
             rows,
             rounds,
@@ -247,7 +247,7 @@ class ClippingBall:
         if protocol.radius is not None:
             radius, noise = protocol.radius, protocol.radius * ratio
         elif protocol.noise_std == "init":
-            radius, noise, unit = 1 / ratio, 1.0, _initial_deviations(run.model)
+            radius, noise, unit = 1 / ratio, 1.0, _init_weight_stds(run.model)
         else:
             radius, noise = protocol.noise_std / ratio, protocol.noise_std
         model = run.untrained_model
@@ -268,7 +268,9 @@ def reject_custom_averaging() -> None:
     )
 
 
-def _from_round_zero(run: TrainedRun, rounds: int, *, common: bool) -> TrainedRun:
+def _with_fresh_schedule_and_noise(
+    run: TrainedRun, rounds: int, *, common: bool
+) -> TrainedRun:
     """Return the run with a restarted schedule and fresh private noise."""
     private = run.config.private is not None
     return replace(
@@ -280,7 +282,7 @@ def _from_round_zero(run: TrainedRun, rounds: int, *, common: bool) -> TrainedRu
     )
 
 
-def _initial_deviations(model: FlatModel) -> Tensor:
+def _init_weight_stds(model: FlatModel) -> Tensor:
     """Return 1 / sqrt(3 fan-in) per parameter; a bias uses its matrix's value."""
     found, fan_in = torch.empty(model.size, dtype=torch.float64), 1
     for segment in model.segments.values():

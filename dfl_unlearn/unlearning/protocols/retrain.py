@@ -20,7 +20,7 @@ from dfl_unlearn.unlearning.requests.dissemination import (
     restore_unreached_models,
     retrain_and_log,
 )
-from dfl_unlearn.unlearning.requests.participants import (
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
     announce_retraining,
     membership_assumptions,
 )

@@ -57,7 +57,7 @@ class RequestProgress:
         return " -> ".join(parts)
 
 
-def incomplete_text(
+def describe_pending_peers(
     pending: tuple[int, ...],
     residual: Mapping[int, Residual],
     left: Mapping[int, int],

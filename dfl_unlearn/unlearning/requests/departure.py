@@ -34,7 +34,7 @@ def without_departing_peer(run: TrainedRun, request: ForgetRequest) -> TrainedRu
     )
 
 
-def check_reference(
+def check_reference_peers(
     run: TrainedRun, request: ForgetRequest, reference: TrainedRun
 ) -> None:
     """Reject a reference trained with other peers than those that remain."""

@@ -24,13 +24,13 @@ from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.gossip import as_csr, average
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.simulator import continue_training
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.requests.training_messages import (
-    log_training,
+    log_training_cost,
     setup_after_request,
 )
 
@@ -63,9 +63,9 @@ def dilution_weights(
     return left
 
 
-def check_mixes(run: TrainedRun) -> None:
+def check_plain_mixing_averages(run: TrainedRun) -> None:
     """Reject ``mix`` for weights that only the run's trainer can average with."""
-    why = theory_gaps(run.config).get("trainer")
+    why = deviations_from_dsgd(run.config).get("trainer")
     if why and run.topology.stochastic == "column":
         raise UnsupportedRequestError(
             f"gossip_after: must be 'train' for {why} on column stochastic weights, "
@@ -105,7 +105,9 @@ def carry_round(
     if after == "mix":
         transport.exchange("model", payload)
     else:
-        log_training(setup_after_request(run, data), state or run.state, 1, transport)
+        log_training_cost(
+            setup_after_request(run, data), state or run.state, 1, transport
+        )
 
 
 @torch.no_grad()

@@ -22,7 +22,7 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.engine.training.privacy_spending import (
     rng_after_request,
     spend_training_budget,
@@ -33,7 +33,7 @@ from dfl_unlearn.simulation.training_cache.retrained_references import retrain_c
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.requests.learning_rates import Rate, with_learning_rate
 from dfl_unlearn.unlearning.requests.training_messages import (
-    log_training,
+    log_training_cost,
     setup_after_request,
 )
 
@@ -43,7 +43,7 @@ def check_resumable(config: SimulationConfig, what: str) -> None:
     if not getattr(config.trainer, "goes_on", True):
         raise UnsupportedRequestError(
             f"run: must be able to resume training from given models for {what}, got "
-            f"{theory_gaps(config)['trainer']}, which only trains from scratch"
+            f"{deviations_from_dsgd(config)['trainer']}, which only trains from scratch"
         )
 
 
@@ -80,7 +80,7 @@ def run_recovery_rounds(
         )
         begun = replace(state, params=params)
         state = _train_one_round(setup, begun, run.ledger)
-        gradients += log_training(setup, begun, 1, transport, kind="recovery")
+        gradients += log_training_cost(setup, begun, 1, transport, kind="recovery")
     return restore_unreached_models(run, state, transport), gradients
 
 
@@ -99,7 +99,7 @@ def train_and_log(
         with_learning_rate(run, rounds, rate), data, state, rounds
     )
     setup = setup_after_request(run, data)
-    return trained, log_training(setup, state, rounds, transport, kind=kind)
+    return trained, log_training_cost(setup, state, rounds, transport, kind=kind)
 
 
 def retrain_and_log(
@@ -109,7 +109,7 @@ def retrain_and_log(
     # The noise is fresh, so every retained sample pays for all rounds again.
     spend_training_budget(run.ledger, run.config.private, run.config.rounds)
     retrained = retrain_cached(run, data, seed_offset=seed_offset)
-    gradients = log_training(retrained.setup, None, run.config.rounds, transport)
+    gradients = log_training_cost(retrained.setup, None, run.config.rounds, transport)
     return retrained, Cost(rounds=run.config.rounds, sample_gradients=gradients)
 
 

@@ -18,7 +18,10 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.tracing.light_cone import light_cone
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.requests.delivery_progress import Residual, incomplete_text
+from dfl_unlearn.unlearning.requests.delivery_progress import (
+    Residual,
+    describe_pending_peers,
+)
 
 _LOG = logging.getLogger(__name__)
 
@@ -39,7 +42,7 @@ def mark_pending_peers(outcome: Outcome) -> Outcome:
     notes = (f"request in a network with faults: {progress.text()}", *outcome.notes)
     if not pending:
         return replace(outcome, residual_influence=residual, notes=notes)
-    text = incomplete_text(pending, residual, progress.left)
+    text = describe_pending_peers(pending, residual, progress.left)
     known = outcome.certificate
     return replace(
         outcome,

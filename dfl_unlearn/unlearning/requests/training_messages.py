@@ -26,7 +26,7 @@ from dfl_unlearn.simulation.simulator import samples_per_round
 from dfl_unlearn.topology.graph import Topology
 
 
-def log_training(
+def log_training_cost(
     setup: EngineSetup,
     state: PeerState | None,
     rounds: int,
@@ -46,7 +46,7 @@ def log_training(
     everyone = sample_gradients_per_round(setup.data, config)
     each = everyone if working is None else everyone * working
     if isinstance(config.trainer, EventTrainer):
-        return _log_events(setup, state, rounds, transport, kind, each)
+        return _log_event_driven_rounds(setup, state, rounds, transport, kind, each)
     payload = message_bytes(config, setup.model.size)
 
     def network(t: int) -> Topology | None:
@@ -55,7 +55,11 @@ def log_training(
     first, solving = 0 if state is None else state.round, 0
     if is_closed_form(config, first):
         solving = round(
-            float(log_closed_form_round(setup).log.computed(len(each)).sum())
+            float(
+                log_closed_form_round(setup)
+                .log.sample_gradients_per_peer(len(each))
+                .sum()
+            )
         )
         log_closed_form_round(setup, transport)
         first, rounds = 1, rounds - 1
@@ -77,7 +81,7 @@ def setup_after_request(run: TrainedRun, data: PeerData) -> EngineSetup:
     return replace(run.setup, data=data, ahead=run.ahead)
 
 
-def _log_events(
+def _log_event_driven_rounds(
     setup: EngineSetup,
     state: PeerState | None,
     rounds: int,
@@ -92,7 +96,7 @@ def _log_events(
     first, samples = len(log.transfers), np.zeros(len(each))
     for _ in range(rounds):
         period = planner.plan()
-        samples += period.turns(len(each)) * each
+        samples += period.count_turns_per_peer(len(each)) * each
         by_size = defaultdict(list)
         for sent in period.messages:
             by_size[sent.nbytes].append(sent)

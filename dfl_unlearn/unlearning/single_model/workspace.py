@@ -76,7 +76,7 @@ class LocalWork:
         """Set the parameters, shape ``(P,)``; frozen weights are unchanged."""
         with torch.no_grad():
             self.flat.copy_(params)
-            self._freeze()
+            self._restore_frozen_params()
 
     def logits(self, inputs: Tensor) -> Tensor:
         """Return the outputs at the current parameters, with their graph: (B, C)."""
@@ -175,7 +175,7 @@ class LocalWork:
         Raises:
             NumericalError: If the parameters are no longer finite.
         """
-        self._freeze(*optimizers)
+        self._restore_frozen_params(*optimizers)
         if objective == "forget":
             self.steps_forget += 1
         else:
@@ -187,7 +187,7 @@ class LocalWork:
             )
 
     @torch.no_grad()
-    def _freeze(self, *optimizers: torch.optim.Optimizer) -> None:
+    def _restore_frozen_params(self, *optimizers: torch.optim.Optimizer) -> None:
         if self.mask is None:
             return
         self.flat.copy_(torch.where(self.mask, self.flat, self._start))

@@ -32,7 +32,7 @@ from dfl_unlearn.simulation.training_cache.retrained_references import write_ref
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_to_json
-from dfl_unlearn.unlearning.storage.outbox import FolderOutbox
+from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 ATTEMPT = "attempt.json"
 OUTCOME_FORMAT = 2
@@ -112,7 +112,7 @@ class OutcomeFolder:
         noted = replace(known, exposure=(*known.exposure, line))
         return replace(outcome, certificate=noted)
 
-    def discard_unless_charged(self, charges: int) -> None:
+    def discard_unless_budget_spent(self, charges: int) -> None:
         """Remove the directory of an attempt that failed before spending budget."""
         if charges == 0:
             shutil.rmtree(self.folder.path(self.rel))

@@ -25,9 +25,9 @@ from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
     applied_request_to_dict,
-    read_personal,
     read_run,
     read_state,
+    read_verified_personal_state,
     request_from_dict,
     request_to_dict,
     stored_ledger_head,
@@ -273,7 +273,7 @@ def _read_outcome(
         keep_checkpoints=known.get("keep_checkpoints", False),
         attempt=str(known.get("attempt", "")),  # none in folders of version 0.1.0
         evidence=read_evidence(folder, at),
-        personal=read_personal(
+        personal=read_verified_personal_state(
             folder,
             f"{at}/personal.safetensors",
             known.get("personal"),  # absent in older folders

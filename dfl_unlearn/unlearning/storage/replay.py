@@ -27,7 +27,7 @@ from dfl_unlearn.simulation.folder.run_io import (
 from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocol_json import protocol_of
-from dfl_unlearn.unlearning.storage.outbox import FolderOutbox
+from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,10 +18,10 @@ from dfl_unlearn._core.files.atomic import sync_folder
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.rounds.history import history_to_rows
+from dfl_unlearn.engine.rounds.evaluation_history import history_to_rows
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.training.loop import train
-from dfl_unlearn.engine.training.progress import TrainingSnapshot
+from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
     CorruptStateError,
     InputFileError,
@@ -32,9 +32,12 @@ from dfl_unlearn.simulation.folder.checkpoint import (
     load_latest_checkpoint,
     write_checkpoint,
 )
-from dfl_unlearn.simulation.folder.record_files import read_history, read_topology
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_ledger, request_from_dict
+from dfl_unlearn.simulation.folder.topology_and_history import (
+    read_history,
+    read_topology,
+)
 from dfl_unlearn.simulation.resuming import UnfinishedRun, open_for_resuming
 from dfl_unlearn.simulation.simulator import resume
 from dfl_unlearn.unlearning.storage.replay import replay_request

@@ -5,7 +5,10 @@ import numpy as np
 import pytest
 from oracles.networks import metropolis
 
-from dfl_unlearn.accounting.bounds.gossip_observers import linear_view_mu, rounds_seen
+from dfl_unlearn.accounting.bounds.gossip_observers import (
+    linear_view_mu,
+    observable_dp_rounds,
+)
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
@@ -71,7 +74,7 @@ def test_nothing_is_seen_outside_the_light_cone(form):
     w = metropolis([(i, i + 1) for i in range(6)], 7)
     for rounds in range(6):
         mu = linear_view_mu(w, source=0, rounds=rounds, noise_multiplier=1.0, form=form)
-        seen = rounds_seen(np.arange(7), rounds, form)
+        seen = observable_dp_rounds(np.arange(7), rounds, form)
         np.testing.assert_array_equal(mu > 0, seen > 0)
         assert (mu**2 <= seen * (1 + 1e-8)).all()
 
@@ -94,13 +97,17 @@ def test_gradients_that_depend_on_models_can_show_more():
     linear = linear_view_mu(PATH, source=0, rounds=4, noise_multiplier=1.0)
     assert simulated(PATH, 0, 2, 4, "atc", gains) > 1.5 * linear[2] ** 2
     # The light cone stays a bound.
-    seen = rounds_seen(np.arange(4), 4)
+    seen = observable_dp_rounds(np.arange(4), 4)
     assert simulated(PATH, 0, 2, 4, "atc", gains) <= seen[2]
 
 
 def test_the_rounds_that_are_seen_are_counted():
-    np.testing.assert_array_equal(rounds_seen(np.arange(5), 3), [3, 3, 2, 1, 0])
-    np.testing.assert_array_equal(rounds_seen(np.arange(5), 3, "cta"), [3, 2, 1, 0, 0])
+    np.testing.assert_array_equal(
+        observable_dp_rounds(np.arange(5), 3), [3, 3, 2, 1, 0]
+    )
+    np.testing.assert_array_equal(
+        observable_dp_rounds(np.arange(5), 3, "cta"), [3, 2, 1, 0, 0]
+    )
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from oracles import trajectory as oracle
 
-from dfl_unlearn.accounting.bounds.trajectory import (
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     rewind_fraction_for,
     rewind_steps_bound,
     rewind_steps_for,

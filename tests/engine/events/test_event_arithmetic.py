@@ -9,7 +9,7 @@ from dfl_unlearn import (
     ForgetRequest,
 )
 from dfl_unlearn.engine.events.local_steps import TurnExecutor
-from dfl_unlearn.engine.events.round_program import LocalTurn
+from dfl_unlearn.engine.events.round_schedule import LocalTurn
 from dfl_unlearn.engine.failures.plan import (
     Delay,
     MessageLoss,
@@ -25,7 +25,7 @@ from dfl_unlearn.errors import (
     NumericalError,
 )
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.tracing.event_reach import turn_influence
+from dfl_unlearn.tracing.event_reach import update_mixing_weights
 from dfl_unlearn.tracing.exact_influence import (
     leave_out,
     track_influence,
@@ -103,7 +103,7 @@ def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, fa
         back.values, slopes[:, source] @ back.direction, atol=1e-8
     )
     np.testing.assert_array_equal(
-        turn_influence(run.setup, source, 12) > 0, trace.norms > 0
+        update_mixing_weights(run.setup, source, 12) > 0, trace.norms > 0
     )
 
 
@@ -138,13 +138,15 @@ def test_forgetting_moves_no_event_and_no_model_outside_the_causal_cone(trainer)
     assert other.messages() == run.messages()
     moved = (other.state.params != run.state.params).any(dim=1).numpy()
     assert 0 < moved.sum() < 24
-    np.testing.assert_array_equal(turn_influence(run.setup, source, 6)[-1] > 0, moved)
+    np.testing.assert_array_equal(
+        update_mixing_weights(run.setup, source, 6)[-1] > 0, moved
+    )
 
 
 def test_averaging_in_pairs_keeps_every_turn_of_the_source():
     run = trained(PairwiseGossip())
     turns = sum(m.source == 2 for m in run.messages())
-    assert turn_influence(run.setup, 2, 12)[-1].sum() == pytest.approx(turns)
+    assert update_mixing_weights(run.setup, 2, 12)[-1].sum() == pytest.approx(turns)
 
 
 @pytest.mark.parametrize(

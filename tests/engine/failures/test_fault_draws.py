@@ -244,7 +244,7 @@ def test_who_takes_nothing_keeps_exactly_its_own():
     plan = FaultPlan(models=(MarkovChurn(p_leave=1.0, p_return=0.0),))
     now = FaultRealization.of(plan, mixed, RngTree(0)).at(1)
     assert not now.up.any()
-    total = now.mixing.total(now.draws.arcs(1)).toarray()
+    total = now.mixing.summed_over_staleness(now.draws.arcs(1)).toarray()
     assert (total == np.eye(60)).all()
 
 

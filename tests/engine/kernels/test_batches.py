@@ -153,7 +153,7 @@ def test_poisson_batches_keep_to_few_widths_and_their_coins():
     )
     widths, joined = set(), np.zeros(1500)
     for t in range(400):
-        batch = plan.poisson(np.arange(2), t, 0.3)
+        batch = plan.poisson_batches(np.arange(2), t, 0.3)
         taken = np.where(batch.weights > 0, batch.index, -1)
         widths.add(taken.shape[1])
         for i, size in enumerate([700, 800]):
@@ -165,8 +165,8 @@ def test_poisson_batches_keep_to_few_widths_and_their_coins():
     assert len(widths) <= 6
     # 1500 shares of 400 coins: six standard deviations, confidence 1 - 1e-5.
     assert np.abs(joined / 400 - 0.3).max() < 6 * np.sqrt(0.3 * 0.7 / 400)
-    alone = plan.poisson(np.array([1]), 7, 0.3)
-    both = plan.poisson(np.arange(2), 7, 0.3)
+    alone = plan.poisson_batches(np.array([1]), 7, 0.3)
+    both = plan.poisson_batches(np.arange(2), 7, 0.3)
     of_one = both.index[1][both.weights[1] > 0]
     np.testing.assert_array_equal(alone.index[0][alone.weights[0] > 0], of_one)
 
@@ -185,7 +185,7 @@ def test_several_steps_are_the_same_as_one_by_one(first, counts, kept):
     counted = keep | (np.arange(OFFSETS[-1]) % 9 == 0)
     peers = np.array([3, 0, 2, 1])
     first, counts = np.array(first), np.array(counts)
-    together = list(plan(keep, counted).several(peers, first, counts))
+    together = list(plan(keep, counted).iter_step_batches(peers, first, counts))
     single = list(iter_batches(plan(keep, counted), peers, first, counts))
     assert len(together) == len(single) == counts.max()
     for a, b in zip(together, single, strict=True):
@@ -208,7 +208,7 @@ def test_batches_that_are_looked_up_ahead_are_those_of_single_calls(
     for t in (0, 1, 2, 2, 7, 3):
         for peers in np.split(np.arange(23), cuts):
             counts = np.full(len(peers), count)
-            found = ahead.several(peers, t * counts, counts)
+            found = ahead.iter_step_batches(peers, t * counts, counts)
             for s, batch in zip(range(count), found, strict=True):
                 wanted = single.batch(peers, t * counts + s)
                 np.testing.assert_array_equal(batch.index, wanted.index)
@@ -234,6 +234,8 @@ def test_a_chunks_weights_lie_alike_whatever_was_looked_up_with_them(
     )
     for step in range(0, 4 - most, most):
         for peers in np.arange(9).reshape(3, 3):
-            first = next(it.several(peers, np.full(3, step), np.full(3, most)))
+            first = next(
+                it.iter_step_batches(peers, np.full(3, step), np.full(3, most))
+            )
             places = [row.ctypes.data // 8 % 2 for row in first.weights]
             assert places == [i * most * batch_size % 2 for i in range(3)]

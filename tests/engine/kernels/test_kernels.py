@@ -14,7 +14,11 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels.selection import resolve_kernel
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork, peer_scale
+from dfl_unlearn.engine.rounds.local_training import (
+    LocalData,
+    LocalWork,
+    peer_objective_weights,
+)
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
@@ -300,7 +304,7 @@ def test_the_kernel_follows_from_the_structure_alone():
 def test_the_scales_of_the_peers_average_to_one():
     data = blobs(SIZES).without(ForgetRequest.whole_peer(4))
     for weighting in ("uniform", "size"):
-        scale = peer_scale(data, weighting)
+        scale = peer_objective_weights(data, weighting)
         assert scale[4] == 0
         assert scale.mean() == pytest.approx(1.0)
     assert scale[2] / scale[1] == pytest.approx(9 / 4)

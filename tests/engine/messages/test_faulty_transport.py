@@ -14,7 +14,7 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
 )
 from dfl_unlearn.engine.failures.realization import FaultRealization
-from dfl_unlearn.engine.messages.deliveries import arrival_round, arrival_rounds
+from dfl_unlearn.engine.messages.delivery_times import arrival_round, arrival_rounds
 from dfl_unlearn.engine.messages.faulty_transport import (
     SUMS,
     FaultyTransport,
@@ -114,7 +114,7 @@ def test_a_split_is_waited_out():
     transport.broadcast(0, "noised model", 8, "flood")
     assert transport.applied[:3].tolist() == [0, 0, 1]
     assert transport.applied[3:].min() == 9
-    assert not transport.lacking.any()
+    assert not transport.uncorrected_peers.any()
 
 
 def test_patience_ends_with_the_names_of_those_that_are_down():
@@ -129,7 +129,7 @@ def test_a_sum_is_not_finished_without_a_peer_that_left_in_its_middle():
     transport = transport_of(churn((2, 3, "leave")))
     with pytest.raises(PeerLeftError):
         transport.all_reduce("gradient", 8)
-    transport.fix_members()
+    transport.freeze_all_reduce_members()
     transport.all_reduce("gradient", 8)
     assert transport.members.tolist() == [True, True, True, False, True, True]
     assert transport.departure_rounds() == {3: 2}
@@ -138,13 +138,13 @@ def test_a_sum_is_not_finished_without_a_peer_that_left_in_its_middle():
 def test_a_network_that_falls_apart_takes_no_sums():
     transport = transport_of(churn((0, 3, "leave"), (0, 5, "leave")))
     with pytest.raises(RefusedError, match="peers 3, 5"):
-        transport.fix_members()
+        transport.freeze_all_reduce_members()
 
 
 def test_who_was_not_handed_the_model_sends_none():
     transport = transport_of(churn((0, 3, "down"), (30, 3, "up")), patience=10)
     transport.broadcast(0, "noised model", 8, "tree")
-    assert np.flatnonzero(transport.lacking).tolist() == [3]
+    assert np.flatnonzero(transport.uncorrected_peers).tolist() == [3]
     transport.clock = 30
     transport.exchange("recovery", 8)
     assert 3 not in {m.source for m in transport.log if m.kind == "recovery"}
@@ -159,7 +159,7 @@ def test_a_crash_after_the_model_was_taken_asks_for_it_again():
     )
     transport.broadcast(0, "noised model", 8, "flood")
     assert transport.applied[1] >= 4
-    assert not transport.lacking.any()
+    assert not transport.uncorrected_peers.any()
     to_one = [m for m in transport.log if m.target == 1 and m.arrived >= 0]
     assert [m.seq for m in to_one if m.source == 0] == sorted(
         {m.seq for m in to_one if m.source == 0}
@@ -214,13 +214,13 @@ def test_many_messages_arrive_when_each_of_them_does(copy):
 @pytest.mark.parametrize(("taken", "public"), [(0, 1), (1, 1), (SUMS, 1), (130, 2)])
 def test_the_number_of_sums_is_a_public_one(taken, public):
     transport = transport_of(MessageLoss(p=0.1))
-    transport.fix_members()
+    transport.freeze_all_reduce_members()
     for _ in range(taken):
         transport.all_reduce("gradient", 80)
     transport.fill(80, 0)
     assert transport.sums == public * SUMS
     other = transport_of(MessageLoss(p=0.1))
-    other.fix_members()
+    other.freeze_all_reduce_members()
     for _ in range(public * SUMS):
         other.all_reduce("hessian", 80)
     assert transport.clock == other.clock
@@ -231,10 +231,10 @@ def test_the_number_of_sums_is_a_public_one(taken, public):
 
 def test_sums_go_around_who_has_left_since_the_last_one():
     transport = transport_of(churn((3, 3, "leave")), clock=2)
-    transport.fix_members()
+    transport.freeze_all_reduce_members()
     with pytest.raises(PeerLeftError):
         transport.all_reduce("gradient", 8)
-    transport.fix_members()
+    transport.freeze_all_reduce_members()
     before = len(transport.log)
     transport.all_reduce("gradient", 8)
     after = list(transport.log)[before:]

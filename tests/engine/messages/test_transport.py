@@ -9,7 +9,7 @@ from scipy.sparse import csr_array
 from dfl_unlearn.engine.messages.transport import (
     HEADER_BYTES,
     Transport,
-    broadcast_multiples,
+    multiples_after_broadcast,
 )
 from dfl_unlearn.errors import InvalidArgumentError, StaleModelError, TopologyError
 from dfl_unlearn.rng import RngTree
@@ -117,25 +117,25 @@ def test_averaging_sends_two_messages_an_edge_and_round(name, rounds):
     transport = Transport(topology)
     assert transport.broadcast(0, "model", 8, "gossip_average") == rounds
     assert len(transport.log) == 2 * len(topology.edges) * rounds
-    held = broadcast_multiples(topology, 0, "gossip_average")
+    held = multiples_after_broadcast(topology, 0, "gossip_average")
     assert held.sum() == pytest.approx(topology.n)
     assert abs(held - 1).max() <= 1e-3 * topology.n
 
 
 def test_what_averaging_leaves_at_each_peer():
     """N W^32 e_0 on the path of four, by powers of the dense W."""
-    held = broadcast_multiples(path4(), 0, "gossip_average")
+    held = multiples_after_broadcast(path4(), 0, "gossip_average")
     expected = [1.001634, 1.000677, 0.999323, 0.998366]
     np.testing.assert_allclose(held, expected, atol=5e-7)
     for how in ("tree", "flood", "push"):
-        np.testing.assert_array_equal(broadcast_multiples(path4(), 0, how), 1.0)
+        np.testing.assert_array_equal(multiples_after_broadcast(path4(), 0, how), 1.0)
 
 
 def test_averaging_needs_weights_that_average():
     weights = csr_array(np.array([[0.5, 0.5, 0], [0.25, 0.5, 0.25], [0, 0.5, 0.5]]))
     topology = Topology(graph=nx.path_graph(3), weights=weights, stochastic="row")
     with pytest.raises(TopologyError, match="doubly stochastic"):
-        broadcast_multiples(topology, 0, "gossip_average")
+        multiples_after_broadcast(topology, 0, "gossip_average")
 
 
 @pytest.mark.parametrize("name", GRAPHS)

@@ -53,7 +53,7 @@ def in_parts(config, model, cut):
         for shard in shards:
             shard.begin(t)
         sent = {
-            (s, r): shards[s].outgoing(r)
+            (s, r): shards[s].outgoing_rows(r)
             for s, one in enumerate(links)
             for r in one.send
         }
@@ -94,7 +94,7 @@ def test_links_exchange_only_rows_that_are_mixed():
     np.testing.assert_array_equal(left.held, [0, 1, 2, 3, 4, 7])
     np.testing.assert_array_equal(left.own[left.send[1]], [0, 3])
     np.testing.assert_array_equal(left.held[left.receive[1]], [4, 7])
-    assert left.boundary == right.boundary == 2
+    assert left.num_received_rows == right.num_received_rows == 2
     np.testing.assert_array_equal(
         left.weights.toarray(), ring.weights.toarray()[:4][:, left.held]
     )
@@ -126,5 +126,5 @@ def test_a_shard_follows_a_network_that_changes():
     shard = Shard(work, config)
     rows = torch.arange(4.0)[:, None].expand(4, model.size)
     shard.load(links[0], rows, {}, 0)
-    shard.relink(links[1])
+    shard.switch_topology(links[1])
     assert torch.equal(shard.rows()["params"], rows)

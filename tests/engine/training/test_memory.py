@@ -17,14 +17,14 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
-from dfl_unlearn.engine.training import memory
-from dfl_unlearn.engine.training.memory import (
+from dfl_unlearn.engine.training import memory_estimate
+from dfl_unlearn.engine.training.memory_estimate import (
     MemoryComponent,
     MemoryEstimate,
     format_bytes,
     influence_memory,
-    large_allowed,
     retraining_memory,
+    skip_memory_checks,
     training_memory,
 )
 from dfl_unlearn.errors import ResourceError
@@ -51,7 +51,7 @@ def logistic():
 
 
 def room(monkeypatch, nbytes):
-    monkeypatch.setattr(memory, "available_memory", lambda: int(nbytes))
+    monkeypatch.setattr(memory_estimate, "available_memory", lambda: int(nbytes))
 
 
 def part(estimate, word):
@@ -108,7 +108,7 @@ def test_only_a_checkpoint_on_disk_takes_a_third_state():
         for stored in (True, False)
     )
     assert part(kept, "writing") == state
-    assert 2 * state < free.coming < 2.2 * state
+    assert 2 * state < free.bytes_to_allocate < 2.2 * state
 
 
 def test_workers_hold_the_rows_that_cross_and_not_more():
@@ -127,7 +127,10 @@ def test_workers_hold_the_rows_that_cross_and_not_more():
     assert far == unknown == 2 * 64 * row + 2 * 3 * 64 * row
     inline = training_memory(data, logistic(), CONFIG, INLINE)
     together = training_memory(data, logistic(), CONFIG, ray)
-    assert together.coming > inline.coming + 4 * memory.WORKER_BYTES[0]
+    assert (
+        together.bytes_to_allocate
+        > inline.bytes_to_allocate + 4 * memory_estimate.WORKER_BYTES[0]
+    )
 
 
 def test_a_refusal_names_the_largest_parts_and_what_lowers_them(monkeypatch):
@@ -148,9 +151,9 @@ def test_a_refusal_names_the_largest_parts_and_what_lowers_them(monkeypatch):
     ):
         estimate.check()
     estimate.check(allow_large=True)
-    with large_allowed():
+    with skip_memory_checks():
         estimate.check()
-    with large_allowed(False), pytest.raises(ResourceError):
+    with skip_memory_checks(False), pytest.raises(ResourceError):
         estimate.check()
     room(monkeypatch, 8.5e9 / 0.8)
     estimate.check()
@@ -188,7 +191,7 @@ def test_a_reference_that_does_not_fit_is_refused_before_the_protocol(run, monke
         unlearn(run, REQUEST, "fine-tune", reference=True)
     with pytest.raises(ResourceError, match="4 peers x 21 parameters"):
         unlearn(run, REQUEST, "retrain")
-    with large_allowed():
+    with skip_memory_checks():
         assert unlearn(run, REQUEST, "retrain", reference=True).reference is not None
     large = ExecutionConfig(allow_large=True)
     retrain(run, run.data.without(REQUEST.resolve(run.data)), execution=large)
@@ -198,7 +201,9 @@ def test_a_reference_that_does_not_fit_is_refused_before_the_protocol(run, monke
 
 def test_an_exact_trace_that_does_not_fit_gives_way_to_the_bound(run, monkeypatch):
     assert best_influence(run, 1).mode == "exact"
-    few, all_rounds = (influence_memory(run, kept=kept).coming for kept in (0, 6))
+    few, all_rounds = (
+        influence_memory(run, kept=kept).bytes_to_allocate for kept in (0, 6)
+    )
     assert all_rounds - few == 2 * 8 * 4 * 21 * 6
     room(monkeypatch, few / 0.8 + 1)
     track_influence(run, 1)
@@ -225,8 +230,8 @@ def test_the_command_line_starts_large_runs_when_told_to(tmp_path, monkeypatch):
     assert isinstance(refused.exception, ResourceError)
     done = CliRunner().invoke(app, [*words, "--protocol", "fine-tune", "--allow-large"])
     assert done.exit_code == 0, done.output
-    assert memory.available_memory() == 1000
-    assert not memory._large.get()  # the option ends with its command
+    assert memory_estimate.available_memory() == 1000
+    assert not memory_estimate._large.get()  # the option ends with its command
 
 
 @pytest.mark.parametrize(

@@ -22,14 +22,14 @@ from dfl_unlearn.evaluation.audits.audit import (
     AuditResult,
     audit_epsilon,
     audit_noise_std,
-    expected_bound,
+    expected_epsilon_lower_bound,
     one_run_audit,
 )
 from dfl_unlearn.evaluation.audits.canaries import with_canaries
 from dfl_unlearn.evaluation.audits.distinguishers import (
     NAMES,
     AdversaryKnowledge,
-    count_errors,
+    count_distinguisher_errors,
 )
 from dfl_unlearn.evaluation.audits.epsilon_bounds import epsilon_lower_bound
 from dfl_unlearn.evaluation.audits.references.replicas import (
@@ -249,7 +249,7 @@ def known(size=6):
 @pytest.mark.parametrize("name", NAMES)
 def test_scores_prove_much_of_a_known_gaussian_and_never_too_much(name):
     reference, unlearned = gaussians(3.0, 4000)
-    (count,) = count_errors(
+    (count,) = count_distinguisher_errors(
         known(),
         reference,
         unlearned,
@@ -270,7 +270,7 @@ def test_scores_prove_much_of_a_known_gaussian_and_never_too_much(name):
 def test_the_expected_bound_allows_for_bad_luck():
     # About the mean bound at the best threshold: 1,000 a world, gamma = .05.
     for shift, expected in ((1, 1.445), (2, 3.244), (3, 4.559)):
-        bound = expected_bound(shift, 1000, 1e-5, 0.05)
+        bound = expected_epsilon_lower_bound(shift, 1000, 1e-5, 0.05)
         assert 0.6 * expected < bound < expected
 
 

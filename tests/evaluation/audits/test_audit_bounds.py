@@ -13,12 +13,12 @@ from dfl_unlearn.errors import (
     NumericalError,
 )
 from dfl_unlearn.evaluation.audits.epsilon_bounds import (
-    audit_ceiling,
     best_threshold,
     epsilon_lower_bound,
+    max_auditable_epsilon,
     one_run_epsilon,
     one_run_p_value,
-    per_bit_claim,
+    per_sample_guarantee,
 )
 
 
@@ -58,7 +58,7 @@ def test_audit_oracles(counts, delta, gamma, expected):
     ],
 )
 def test_audit_ceilings_are_the_oracles(n, expected):
-    assert audit_ceiling(n, n, 1e-5, 0.05) == pytest.approx(expected, abs=5e-5)
+    assert max_auditable_epsilon(n, n, 1e-5, 0.05) == pytest.approx(expected, abs=5e-5)
 
 
 @pytest.mark.parametrize(
@@ -136,11 +136,15 @@ def test_one_run_bound_is_where_the_p_value_first_passes_gamma(
 
 
 def test_a_claim_about_the_set_says_less_about_one_record():
-    assert per_bit_claim(1, 1e-5) == pytest.approx((2, 3.7182818285e-5), rel=1e-10)
-    assert per_bit_claim(0.5, 1e-6) == pytest.approx((1, 2.6487212707e-6), rel=1e-10)
-    assert per_bit_claim(3, 0) == (6, 0)
-    assert per_bit_claim(1e4, 1e-5) == (2e4, 1)
-    assert per_bit_claim(1, 1e-5)[1] >= (1 + math.e) * 1e-5
+    assert per_sample_guarantee(1, 1e-5) == pytest.approx(
+        (2, 3.7182818285e-5), rel=1e-10
+    )
+    assert per_sample_guarantee(0.5, 1e-6) == pytest.approx(
+        (1, 2.6487212707e-6), rel=1e-10
+    )
+    assert per_sample_guarantee(3, 0) == (6, 0)
+    assert per_sample_guarantee(1e4, 1e-5) == (2e4, 1)
+    assert per_sample_guarantee(1, 1e-5)[1] >= (1 + math.e) * 1e-5
 
 
 @given(
@@ -155,7 +159,7 @@ def test_no_bound_is_above_the_ceiling_and_more_errors_prove_less(
     wrong = data.draw(st.integers(0, n[0]))
     missed = data.draw(st.integers(0, n[1] // 2))
     bound = epsilon_lower_bound(wrong, n[0], missed, n[1], delta, gamma)
-    assert 0 <= bound <= audit_ceiling(*n, delta, gamma)
+    assert 0 <= bound <= max_auditable_epsilon(*n, delta, gamma)
     # The other direction of the same guesser, worlds and answers exchanged.
     mirrored = epsilon_lower_bound(missed, n[1], wrong, n[0], delta, gamma)
     assert mirrored == pytest.approx(bound, abs=1e-12)
@@ -217,13 +221,13 @@ def test_what_cannot_be_a_count_or_a_level_is_refused():
     with pytest.raises(InvalidPrivacyParameterError, match=r"delta: .* got 1"):
         epsilon_lower_bound(0, 5, 0, 5, 1, 0.05)
     with pytest.raises(InvalidArgumentError, match=r"gamma: .* got 0"):
-        audit_ceiling(5, 5, 0, 0)
+        max_auditable_epsilon(5, 5, 0, 0)
     with pytest.raises(InvalidArgumentError, match=r"guesses: .* got 11"):
         one_run_epsilon(10, 11, 3, 0, 0.05)
     with pytest.raises(InvalidArgumentError, match=r"correct: .* got 5"):
         one_run_p_value(10, 4, 5, 1, 0)
     with pytest.raises(InvalidPrivacyParameterError, match=r"epsilon: .* got -1"):
-        per_bit_claim(-1, 0)
+        per_sample_guarantee(-1, 0)
     with pytest.raises(NumericalError, match=r"scores_unlearned: .* got 1 NaN"):
         best_threshold([0.0], [math.nan], 0, 0.05)
     with pytest.raises(InvalidArgumentError, match=r"scores_reference: .* \(0,\)"):

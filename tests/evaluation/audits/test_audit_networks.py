@@ -66,7 +66,9 @@ def test_a_restart_that_does_not_clip_is_refuted(monkeypatch):
 
 
 def test_langevin_rounds_that_claim_a_tenth_of_the_shift_are_refuted(monkeypatch):
-    shift = langevin.langevin_shift
-    monkeypatch.setattr(langevin, "langevin_shift", lambda **given: shift(**given) / 10)
+    shift = langevin.last_iterate_sensitivity
+    monkeypatch.setattr(
+        langevin, "last_iterate_sensitivity", lambda **given: shift(**given) / 10
+    )
     result = audit_epsilon(*case("langevin"), replicas=40, noise_check=False)
     assert result.verdict == "refuted"

@@ -20,15 +20,17 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.references.certifiers import build_audit_experiment
 from dfl_unlearn.evaluation.audits.references.fixed_points import (
-    exact_target,
+    minimizer_or_fixed_point,
     overwrite_forget_set,
     retain_set_of,
 )
 from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditSetting,
     ZeroNoiseTree,
+)
+from dfl_unlearn.evaluation.audits.references.select_reference import (
+    build_audit_experiment,
 )
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
@@ -148,11 +150,15 @@ def test_kept_rows_and_targets_are_those_of_the_oracles(normalization):
         "fixed": [-0.1847117050, -0.1304721982],
         "local_mean": [-0.2469457954, -0.1887760448],
     }[normalization]
-    found = exact_target(overwrite_forget_set(run, request), kept, stacked=False)
+    found = minimizer_or_fixed_point(
+        overwrite_forget_set(run, request), kept, stacked=False
+    )
     np.testing.assert_allclose(found.rows[3], expected, atol=1e-10)
     assert found.slack < 1e-14
     if normalization == "local_mean":
-        stack = exact_target(overwrite_forget_set(run, request), kept, stacked=True)
+        stack = minimizer_or_fixed_point(
+            overwrite_forget_set(run, request), kept, stacked=True
+        )
         rows = [
             [-0.1592754222, -0.2577579855],
             [-0.2069115917, -0.1450211067],
@@ -166,13 +172,13 @@ def test_targets_of_large_models_come_without_dense_matrices(monkeypatch):
     run = l6_run()
     kept = retain_set_of(run, REQUEST)
     for stacked in (False, True):
-        dense = exact_target(run, kept, stacked=stacked)
+        dense = minimizer_or_fixed_point(run, kept, stacked=stacked)
         with monkeypatch.context() as small:
             small.setattr(
                 "dfl_unlearn.evaluation.audits.references.fixed_points._LARGEST_DENSE",
                 1,
             )
-            sparse = exact_target(run, kept, stacked=stacked)
+            sparse = minimizer_or_fixed_point(run, kept, stacked=stacked)
         torch.testing.assert_close(sparse.rows, dense.rows, rtol=0, atol=1e-10)
 
 

@@ -10,7 +10,7 @@ from torch import nn
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.smoothness import (
     estimate_gradient_bound,
     estimate_smoothness,

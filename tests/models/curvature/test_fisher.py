@@ -10,12 +10,12 @@ from torch import nn
 from dfl_unlearn.errors import NonPositiveCurvatureError, UnsupportedModelError
 from dfl_unlearn.models.curvature.block_fisher import (
     BlockFisher,
-    check_blocks,
+    check_block_sizes,
     layer_blocks,
     single_block,
 )
 from dfl_unlearn.models.curvature.kfac import KfacFisher
-from dfl_unlearn.models.curvature.operators import (
+from dfl_unlearn.models.curvature.objective_and_operators import (
     DiagonalFisher,
     Objective,
     PerSampleGradients,
@@ -85,7 +85,7 @@ def test_the_dense_fisher_is_the_sum_of_outer_products(law):
     np.testing.assert_allclose(matrix_of(found, model.size), expected, atol=1e-13)
     inverse = np.linalg.inv(expected)
     np.testing.assert_allclose(inverse_of(found, model.size), inverse, rtol=1e-9)
-    assert found.floats == model.size**2
+    assert found.num_floats == model.size**2
     kept = int((weights() > 0).sum())
     assert found.rows == kept * (1 if law == "data" else 3)
 
@@ -107,7 +107,7 @@ def test_a_block_per_layer_keeps_the_layers_and_drops_what_is_between():
     np.testing.assert_allclose(matrix_of(found, model.size), expected, atol=1e-13)
     inverse = np.linalg.inv(expected)
     np.testing.assert_allclose(inverse_of(found, model.size), inverse, rtol=1e-9)
-    assert found.floats == 28**2 + 25**2 + 18**2
+    assert found.num_floats == 28**2 + 25**2 + 18**2
 
 
 @pytest.mark.parametrize("kind", ["logistic", "binary", "ridge"])
@@ -154,7 +154,7 @@ def test_the_labels_of_a_row_share_its_weight():
 def test_a_block_that_is_too_large_names_the_layer():
     model = mlp(hidden=(600,))
     with pytest.raises(UnsupportedModelError, match=r"layer '1' .* got 4200; use"):
-        check_blocks(layer_blocks(model))
+        check_block_sizes(layer_blocks(model))
     with pytest.raises(UnsupportedModelError, match=r"a dense block .* got 6003"):
         BlockFisher.at(
             objective_of(model),
@@ -203,7 +203,7 @@ def test_kronecker_factors_are_the_moments_of_inputs_and_derivatives():
     np.testing.assert_allclose(
         inverse_of(found, model.size), inverse, rtol=1e-8, atol=1e-12
     )
-    assert found.floats == (7**2 + 4**2) + (5**2 + 5**2) + (6**2 + 3**2)
+    assert found.num_floats == (7**2 + 4**2) + (5**2 + 5**2) + (6**2 + 3**2)
     assert found.rows == 3 * int((weights() > 0).sum())
 
 

@@ -10,7 +10,7 @@ from dfl_unlearn.errors import (
     SolverNotConvergedError,
 )
 from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
-from dfl_unlearn.models.curvature.operators import (
+from dfl_unlearn.models.curvature.objective_and_operators import (
     DiagonalFisher,
     EmpiricalFisher,
     Objective,

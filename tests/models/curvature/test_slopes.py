@@ -16,7 +16,7 @@ from networks import full_batch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.models.curvature.newton import newton_step
-from dfl_unlearn.models.curvature.operators import DiagonalFisher
+from dfl_unlearn.models.curvature.objective_and_operators import DiagonalFisher
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate

@@ -8,7 +8,10 @@ from networks import blobs, l6_data, logistic4
 from dfl_unlearn.errors import NonPositiveCurvatureError, SolverDivergedError
 from dfl_unlearn.models.curvature.linear_solvers import lissa, woodbury
 from dfl_unlearn.models.curvature.newton import descend
-from dfl_unlearn.models.curvature.operators import EmpiricalFisher, Objective
+from dfl_unlearn.models.curvature.objective_and_operators import (
+    EmpiricalFisher,
+    Objective,
+)
 from dfl_unlearn.models.curvature.smoothness import proven_smoothness
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree

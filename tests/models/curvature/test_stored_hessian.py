@@ -12,8 +12,8 @@ from dfl_unlearn.models import linearized
 from dfl_unlearn.models.curvature.stored.hessian import (
     hessian_sums,
     newton_step,
+    newton_step_error_bound,
     rounding_error_bound,
-    step_error,
 )
 from dfl_unlearn.models.curvature.stored.packed_symmetric import unpack_triangle
 from dfl_unlearn.models.zoo import linear, logistic, mlp
@@ -62,7 +62,7 @@ def a_priori(removed, n, l2, residual=0.0):
     """The bound from public numbers alone, for samples of norm at most 1."""
     gradient = (residual * (n + removed) + 2 * math.sqrt(2) * removed) / (n - removed)
     rho, energy = math.sqrt(2) * gradient / l2, gradient**2 / (4 * l2)
-    return step_error(rho, energy, l2, math.sqrt(2))
+    return newton_step_error_bound(rho, energy, l2, math.sqrt(2))
 
 
 def test_the_oracle_values():

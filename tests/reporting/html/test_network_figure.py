@@ -7,10 +7,13 @@ from networks import blobs
 from results.handmade import made_outcome, made_run
 
 from dfl_unlearn import SimulationConfig, load_topology, simulate
-from dfl_unlearn.reporting.html.runs import network
-from dfl_unlearn.reporting.html.runs.network import network_chart
+from dfl_unlearn.reporting.html.runs import interactive_topology
+from dfl_unlearn.reporting.html.runs.interactive_topology import network_chart
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figures.influence import lowest_share, spaced_rows
+from dfl_unlearn.reporting.results.figures.influence import (
+    influence_scale_floor,
+    log_spaced_trace_rows,
+)
 from dfl_unlearn.reporting.results.view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 
@@ -30,7 +33,7 @@ def test_a_byte_keeps_a_share_within_a_few_percent_and_nothing_as_nothing(view):
     extra, trace = network_chart(view, None).extra, view.influence()
     rows = np.searchsorted(trace.rounds, extra["rounds"])
     shares = trace.shares()[rows]
-    low = lowest_share(7)
+    low = influence_scale_floor(7)
     found = unpacked(extra["own"], shares.shape, extra["low"], extra["levels"])
     np.testing.assert_array_equal(found == 0, shares == 0)
     above = shares >= low
@@ -42,15 +45,15 @@ def test_all_rounds_of_a_long_run_are_at_most_120_frames_first_and_last_among_th
     view,
 ):
     trace = view.influence()
-    assert spaced_rows(trace, 120).tolist() == list(range(30))
-    rows = spaced_rows(trace, 10)
+    assert log_spaced_trace_rows(trace, 120).tolist() == list(range(30))
+    rows = log_spaced_trace_rows(trace, 10)
     assert len(rows) <= 10
     assert (rows[0], rows[-1]) == (0, 29)
     assert (np.diff(rows) > 0).all()
 
 
 def test_many_peers_keep_one_source_and_say_so(monkeypatch):
-    monkeypatch.setattr(network, "MOST_SOURCES", 6)
+    monkeypatch.setattr(interactive_topology, "MOST_SOURCES", 6)
     page = report_page(made_run(n=7))
     assert '"pairs":' not in page
     assert "stores the influence of only one" in page
@@ -66,7 +69,7 @@ def test_the_finding_is_told_in_numbers_of_the_trace(view):
 
 
 def test_arrival_rounds_are_those_of_all_rounds_not_of_the_frames(view, monkeypatch):
-    monkeypatch.setattr(network, "MOST_FRAMES", 2)
+    monkeypatch.setattr(interactive_topology, "MOST_FRAMES", 2)
     extra = network_chart(view, None).extra
     assert extra["rounds"] == [1, 30]
     assert extra["ownArrival"] == [1, 1, 1, 2, 3, 3, 2]
@@ -86,16 +89,16 @@ def test_the_page_of_64_peers_and_200_rounds_stays_below_3_megabytes():
     run = simulate(load_topology("torus", n=64), blobs([4] * 64), "logistic", config)
     view = ResultsView.of(run)
     page = report_page(view)
-    assert 50 < len(network.slider_rows(view.influence())) <= 120
+    assert 50 < len(interactive_topology.slider_rows(view.influence())) <= 120
     assert '"pairs":' in page
     assert len(page.encode()) < 3e6
 
 
 def test_the_smallest_share_never_has_the_colour_of_nothing():
     for n in range(2, 100):
-        stops = network.influence_colours(n)
+        stops = interactive_topology.influence_colours(n)
         empty = max(at for at, colour in stops if colour == "var(--unreached)")
-        places = 1 - network.colour_levels(
+        places = 1 - interactive_topology.colour_levels(
             np.array([0, 1e-30]), n
-        ) / network.scale_floor(n)
+        ) / interactive_topology.scale_floor(n)
         assert places[0] < empty < places[1]

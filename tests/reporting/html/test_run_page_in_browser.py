@@ -12,7 +12,7 @@ from dfl_unlearn import SimulationConfig, simulate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.reporting.report import write_report
 from dfl_unlearn.reporting.results.figures import influence_matrix
-from dfl_unlearn.reporting.results.figures.influence import lowest_share
+from dfl_unlearn.reporting.results.figures.influence import influence_scale_floor
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.exact_influence import track_influence
 
@@ -131,7 +131,7 @@ def check_words(page, trace):
 
 
 def check_figures(page, trace):
-    low, byte = lowest_share(4), 0.011  # half a step of 254 from there to 1
+    low, byte = influence_scale_floor(4), 0.011  # half a step of 254 from there to 1
     shares = np.maximum(trace.shares(), low)
     *_, peers, ring = drawn(page, "network")
     assert_allclose(10 ** np.array(peers["marker"]["color"]), shares[9], rtol=byte)

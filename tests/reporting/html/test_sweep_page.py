@@ -20,16 +20,16 @@ from dfl_unlearn._core.files.checksummed_lines import encode_line
 from dfl_unlearn.cli import main
 from dfl_unlearn.errors import InputFileError
 from dfl_unlearn.experiment.sweeps import Sweep, load_sweep
-from dfl_unlearn.experiment.sweeps.plan_file import stored_plan
+from dfl_unlearn.experiment.sweeps.plan_file import serialize_plan
 from dfl_unlearn.reporting.html.sweep import sweep_page
 from dfl_unlearn.reporting.html.sweeps import explorer, tables
-from dfl_unlearn.reporting.html.sweeps.markers import palette
+from dfl_unlearn.reporting.html.sweeps.guarantee_markers import palette
 from dfl_unlearn.reporting.report import write_report
-from dfl_unlearn.reporting.results.figures.sweep_lines import (
+from dfl_unlearn.reporting.results.figures.sweep_data import (
     SweepLines,
     format_axis_values,
 )
-from dfl_unlearn.reporting.results.figures.sweep_privacy import privacy_panels
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import privacy_panels
 from dfl_unlearn.reporting.results.sweep import SweepView
 
 
@@ -374,7 +374,7 @@ def test_the_configuration_on_the_page_is_the_same_sweep(tmp_path):
     }
     sweep = Sweep(base=base, axes=axes, seeds=(3, 4), name="again")
     cases = sweep.cases()
-    (tmp_path / "sweep.json").write_text(json.dumps(stored_plan(sweep, cases)))
+    (tmp_path / "sweep.json").write_text(json.dumps(serialize_plan(sweep, cases)))
     page = page_of(tmp_path)
     text = html.unescape(re.search(r"<pre[^>]*>(.*?)</pre>", page, re.S).group(1))
     (tmp_path / "again.toml").write_text(text)
@@ -452,7 +452,7 @@ def test_a_point_of_joined_sweeps_keeps_its_claims_and_gaps(tmp_path):
     assert len(newton) == 6
     assert {line.group[0][0] for line in newton} == {"first + more"}
     assert {sweep.claim(line.group).status for line in newton} == {"certified"}
-    assert {sweep.gaps[line.group][2] for line in newton} == {4}
+    assert {sweep.retraining_gaps[line.group][2] for line in newton} == {4}
     walk = [line for line in sweep.accuracy if line.group[1] == "rr-du"]
     assert {sweep.claim(line.group).status for line in walk} == {"heuristic"}
     assert {sweep.claim(line.group).epsilon for line in walk} == {None}

@@ -23,9 +23,9 @@ from dfl_unlearn.reporting.plots._style import (
     separate_labels,
 )
 from dfl_unlearn.reporting.plots.paper.figure import render
-from dfl_unlearn.reporting.plots.paper.text import wrap_to_width
+from dfl_unlearn.reporting.plots.paper.text_wrapping import wrap_to_width
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.plots.topology import node_positions, select_rows
+from dfl_unlearn.reporting.plots.topology import node_positions, select_snapshot_rows
 from dfl_unlearn.reporting.results.figures.training import score_curves
 from dfl_unlearn.reporting.results.view import ResultsView
 from dfl_unlearn.tracing.influence_trace import mixing_power
@@ -141,13 +141,13 @@ def test_neighbouring_curves_differ_in_colour():
 def test_the_first_round_of_influence_and_the_last_round_are_shown():
     run = made_run(n=12)
     trace = mixing_power(run.topology, 3, 200)
-    rows = select_rows(trace, 5)
+    rows = select_snapshot_rows(trace, 5)
     assert rows[0] == 0
     assert rows[-1] == 199
     assert len(rows) == 5
     assert rows == sorted(rows)
-    assert select_rows(mixing_power(run.topology, 3, 1), 5) == [0]
-    assert select_rows(mixing_power(run.topology, 3, 3), 5) == [0, 1, 2]
+    assert select_snapshot_rows(mixing_power(run.topology, 3, 1), 5) == [0]
+    assert select_snapshot_rows(mixing_power(run.topology, 3, 3), 5) == [0, 1, 2]
 
 
 def test_a_ring_is_a_circle_with_the_requester_on_top():

@@ -18,7 +18,7 @@ from dfl_unlearn.reporting.plots.sweeps import (
     privacy_utility,
     save_sweep_figures,
 )
-from dfl_unlearn.reporting.results.figures.sweep_axes import choose_scale
+from dfl_unlearn.reporting.results.figures.sweep_metric_curves import choose_scale
 from dfl_unlearn.reporting.results.sweep import SweepView
 
 EPSILON = "unlearning.0.epsilon"

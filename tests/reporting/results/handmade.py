@@ -14,7 +14,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
-from dfl_unlearn.engine.rounds.history import History
+from dfl_unlearn.engine.rounds.evaluation_history import History
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.models.zoo import models

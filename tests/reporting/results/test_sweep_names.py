@@ -1,10 +1,10 @@
 import pytest
 from results.sweep_samples import privacy_sweep
 
-from dfl_unlearn.reporting.results.figures.sweep_axes import axis_curves
+from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines
 from dfl_unlearn.reporting.results.figures.sweep_labels import axis_display_names
-from dfl_unlearn.reporting.results.figures.sweep_lines import SweepLines
-from dfl_unlearn.reporting.results.figures.sweep_privacy import privacy_panels
+from dfl_unlearn.reporting.results.figures.sweep_metric_curves import axis_curves
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import privacy_panels
 from dfl_unlearn.reporting.results.sweep import SweepView
 
 PLANS = [{"base": {"unlearning": [{"use": u} for u in ("scrub", "rr-du", "rr-du")]}}]

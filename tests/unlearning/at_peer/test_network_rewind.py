@@ -16,7 +16,7 @@ from oracles.network_rewinding import (
 )
 from torch import nn
 
-from dfl_unlearn.accounting.bounds.trajectory import trajectory_sensitivity
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import trajectory_sensitivity
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData

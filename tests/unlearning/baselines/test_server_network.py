@@ -45,7 +45,7 @@ def test_models_are_those_of_flowers_fedavg(sizes, weighting, equal):
     from flwr.serverapp.strategy import FedAvg
 
     from dfl_unlearn.flower._compat import (
-        server_identity,
+        as_server_task,
         server_message,
         silence_flower_log,
     )
@@ -74,7 +74,7 @@ def test_models_are_those_of_flowers_fedavg(sizes, weighting, equal):
         return Message(RecordDict(content), reply_to=server_message(RecordDict(), peer))
 
     theta = run.record.initial[0]
-    with server_identity(), silence_flower_log():
+    with as_server_task(), silence_flower_log():
         for t in range(config.rounds):
             replies = [reply(peer, theta.clone()) for peer in range(data.n)]
             arrays, _ = FedAvg().aggregate_train(t + 1, replies)

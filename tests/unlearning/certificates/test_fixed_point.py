@@ -20,7 +20,7 @@ from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.tracing.influence_trace import resolvent_weights
 from dfl_unlearn.unlearning.certificates.fixed_point import (
     FixedPointEquation,
-    linearized_gossip,
+    solve_newton_system_by_gossip,
     stacked_newton,
 )
 from dfl_unlearn.unlearning.certificates.retain_objective import (
@@ -69,7 +69,9 @@ def test_the_removal_shows_in_the_owners_block_alone(trained):
 def test_one_newton_step_equals_the_retrained_point(trained):
     equation = kept(trained)
     x = trained.state.params
-    move, _ = linearized_gossip(equation, x, -equation.residual(x), tolerance=1e-17)
+    move, _ = solve_newton_system_by_gossip(
+        equation, x, -equation.residual(x), tolerance=1e-17
+    )
     np.testing.assert_allclose(x + move, RETAINED, atol=5e-11)
     retrained = simulate(
         path4(), r4_data().without(REQUEST), ridge(), full_batch("cta", rounds=6000)

@@ -14,7 +14,7 @@ from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
 from dfl_unlearn.accounting.mechanisms import DiscreteGaussianMechanism
 from dfl_unlearn.accounting.noise.release import project_ball_
 from dfl_unlearn.accounting.noise.secure_noise import to_grid
-from dfl_unlearn.accounting.rdp import curve_of
+from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
@@ -75,9 +75,9 @@ def check_accounts(second, owner, *, again):
     old, new = ledger.entries[0].mechanism, ledger.entries[-1].mechanism
     assert certificate.epsilon == 1.0
     if certificate.accountant == "rdp":
-        assert certificate.rdp == pytest.approx(curve_of(new).values, rel=1e-12)
-    paid = {"r0": curve_of(old) + curve_of(new) if again else curve_of(old)}
-    paid["r1"] = curve_of(new)
+        assert certificate.rdp == pytest.approx(rdp_curve_of(new).values, rel=1e-12)
+    paid = {"r0": rdp_curve_of(old) + rdp_curve_of(new) if again else rdp_curve_of(old)}
+    paid["r1"] = rdp_curve_of(new)
     for request, curve in paid.items():
         spent = ledger.spent(owner, "public", request=request)
         assert spent.values == pytest.approx(curve.values, rel=1e-12)
@@ -302,7 +302,7 @@ def test_secure_models_lie_on_a_grid_and_cost_what_is_claimed(
     assert len(entries) == releases
     mechanism = entries[0].mechanism
     assert whole_steps(outcome.state.params, mechanism.grid)
-    together = seen * curve_of(mechanism)
+    together = seen * rdp_curve_of(mechanism)
     assert certificate.rdp == pytest.approx(together.values, rel=1e-12)
     assert 1 - 1e-6 < together.to_epsilon(1e-5).epsilon <= 1.0
     numbers = run.model.size * (5 if stacked else 1)

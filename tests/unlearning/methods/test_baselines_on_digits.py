@@ -30,9 +30,9 @@ from dfl_unlearn.unlearning.methods.retrain import Retrain
 from dfl_unlearn.unlearning.methods.sisa import Sisa, SisaEnsemble
 from dfl_unlearn.unlearning.methods.ssd import Ssd
 from dfl_unlearn.unlearning.methods.unsir import Unsir
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import only, uses_of
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 pytestmark = pytest.mark.slow
 

@@ -17,9 +17,9 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget, only, uses_of
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 SGD = LocalOptimizer(learning_rate=0.5)
 ROWS = [0, 3, 5, 8, 9]

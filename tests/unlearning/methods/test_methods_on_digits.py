@@ -24,9 +24,9 @@ from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.random_label import RandomLabel
 from dfl_unlearn.unlearning.methods.salun import SalUn
 from dfl_unlearn.unlearning.methods.sfron import SfRon
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import only, uses_of
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,9 @@ from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.unlearning.methods.retrain import Retrain
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
 
 SHORT = TrainingRecipe(epochs=3, batch_size=10)

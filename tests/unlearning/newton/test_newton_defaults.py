@@ -27,7 +27,7 @@ from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.curvature import natural_gradient
 from dfl_unlearn.models.curvature.kronecker_preconditioner import KroneckerHessian
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.running_fisher import RunningFisher
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import linear, logistic

@@ -14,7 +14,7 @@ from dfl_unlearn import load_topology
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.messages.transport import broadcast_multiples
+from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.state import PeerState
@@ -25,18 +25,18 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.models.curvature.operators import DiagonalFisher
+from dfl_unlearn.models.curvature.objective_and_operators import DiagonalFisher
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.tracing.influence_trace import resolvent_weights
 from dfl_unlearn.unlearning.apply import unlearn
+from dfl_unlearn.unlearning.certificates.correction_weights import (
+    correction_weights,
+    mean_curvature,
+)
 from dfl_unlearn.unlearning.certificates.fixed_point import (
     FixedPointEquation,
     stacked_newton,
-)
-from dfl_unlearn.unlearning.certificates.influence_weights import (
-    correction_weights,
-    mean_curvature,
 )
 from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
@@ -363,7 +363,7 @@ def test_averaging_changes_the_parts_that_peers_take(run, protocol):
     outcome = unlearn(run, REQUEST, averaged)
     certificate = outcome.certificate
     assert certificate.status == "certified"
-    held = broadcast_multiples(run.topology, 1, "gossip_average")
+    held = multiples_after_broadcast(run.topology, 1, "gossip_average")
     one = protocol is CORRECTION
     drawn = noises(outcome, 1 if one else N)
     scale = torch.from_numpy(held)[:, None] if one else 1.0
@@ -382,7 +382,9 @@ def test_the_token_ends_the_same_ways(run, how, monkeypatch):
     outcome = unlearn(run, REQUEST, walk)
     tree = unlearn(run, REQUEST, replace(walk, dissemination="tree"))
     assert outcome.certificate.epsilon == tree.certificate.epsilon
-    held = broadcast_multiples(run.topology, int(outcome.trace["holder"][-1]), how)
+    held = multiples_after_broadcast(
+        run.topology, int(outcome.trace["holder"][-1]), how
+    )
     np.testing.assert_allclose(
         outcome.state.params, held[:, None] * tree.state.params.numpy(), rtol=1e-12
     )

@@ -30,7 +30,7 @@ from dfl_unlearn.errors import (
     SensitivityUnprovenError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology

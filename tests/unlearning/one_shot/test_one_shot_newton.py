@@ -30,7 +30,10 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.training import curvature_statistics, protocol_timer
-from dfl_unlearn.engine.training.curvature_statistics import Statistics, label_draws
+from dfl_unlearn.engine.training.curvature_statistics import (
+    Statistics,
+    label_sampling_uniforms,
+)
 from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     ResourceError,
@@ -166,7 +169,7 @@ def test_preparation_is_no_part_of_the_requests_time(monkeypatch):
     real = curvature_statistics._hessian_statistics
 
     def slow(run, transport):
-        protocol_timer.count_seconds(1e6)
+        protocol_timer.add_cached_work_seconds(1e6)
         return real(run, transport)
 
     monkeypatch.setattr(curvature_statistics, "_hessian_statistics", slow)
@@ -372,7 +375,9 @@ def test_reduced_factors_are_those_of_the_retain_set():
     after = unlearn(run, [SAMPLES, REQUESTS["class"]], NAME).as_run()
     everything = network_objective(run)
     retained = replace(everything, weights=everything.weights * after.data.keep)
-    expected = factor_sums(retained, run.state.mean(), label_draws(run)).sums
+    expected = factor_sums(
+        retained, run.state.mean(), label_sampling_uniforms(run)
+    ).sums
     torch.testing.assert_close(Statistics.of(after).shared["sums"], expected)
 
 

@@ -633,7 +633,9 @@ def test_more_sums_than_the_public_number_make_the_claim_conditional(monkeypatch
     whole = unlearn(run, asked(), NewtonFisher())
     assert (whole.certificate.status, part_of(whole).source) == ("certified", "proven")
     monkeypatch.setattr("dfl_unlearn.engine.messages.faulty_transport.SUMS", 8)
-    monkeypatch.setattr("dfl_unlearn.unlearning.requests.participants.SUMS", 8)
+    monkeypatch.setattr(
+        "dfl_unlearn.unlearning.requests.participants_under_churn.SUMS", 8
+    )
     outcome = unlearn(run, asked(), NewtonFisher())
     assert outcome.certificate.status == "certified_conditional"
     assert part_of(outcome).source == "assumed"

@@ -7,7 +7,7 @@ import torch
 from oracles import rewinding as oracle
 from torch import nn
 
-from dfl_unlearn.accounting.bounds.trajectory import trajectory_sensitivity
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import trajectory_sensitivity
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
@@ -37,11 +37,11 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-from dfl_unlearn.unlearning.methods.rewind.rounding import rounding_of_training
+from dfl_unlearn.unlearning.methods.rewind.rounding import training_rounding_bound
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget, LocalTask, only
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 GONE = (0, 3, 5, 8)
 
@@ -475,7 +475,7 @@ def test_the_bound_on_rounding_is_above_what_it_does(dtype):
     """Against the same steps with 30 digits more, in whatever type training was."""
     x, y = scaled_rows()
     run = one_peer(x, y, softmax(), dtype=dtype, rounds=60)
-    rounding = rounding_of_training(
+    rounding = training_rounding_bound(
         model=run.model,
         dtype=run.state.params.dtype,
         start_norm=float(run.record.initial[0].norm()),

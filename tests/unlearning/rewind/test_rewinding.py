@@ -5,7 +5,7 @@ from oracles import rewinding as oracle
 from torch import nn
 
 from dfl_unlearn.errors import NumericalError, ReconstructionError
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree

@@ -11,7 +11,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
     NORMALIZATIONS,
     alignment_bias,
     alignment_bias_bound,
-    mean_update,
+    expected_step_direction,
     visit_direction,
 )
 
@@ -34,7 +34,7 @@ def gradients(theta):
 def drift(theta, alignment, **fields):
     kept, forget = gradients(theta)
     reg = R4_L2 * torch.tensor(theta, dtype=torch.float64)
-    return mean_update(
+    return expected_step_direction(
         alignment, kept, forget, **REQUEST, regularizer=reg, **fields
     ).numpy()
 
@@ -163,7 +163,7 @@ def test_a_peer_that_forgets_everything_stands_still_under_exact():
 def test_inputs_stay_as_they_were_and_dtypes_are_kept():
     kept, forget = (x.float() for x in gradients([0.1, 0.2]))
     before = kept.clone()
-    ours = mean_update("corrected", kept, forget, **REQUEST)
+    ours = expected_step_direction("corrected", kept, forget, **REQUEST)
     alignment_bias("corrected", "fixed", kept, forget, **REQUEST)
     assert torch.equal(kept, before)
     assert ours.dtype == torch.float32
@@ -172,14 +172,14 @@ def test_inputs_stay_as_they_were_and_dtypes_are_kept():
 def test_arguments_out_of_range_are_named():
     kept, forget = gradients([0.0, 0.0])
     with pytest.raises(InvalidArgumentError, match="alignment: must be one of exact"):
-        mean_update("perfect", kept, forget, **REQUEST)
+        expected_step_direction("perfect", kept, forget, **REQUEST)
     with pytest.raises(InvalidArgumentError, match="normalization: must be one of"):
         alignment_bias("exact", "none", kept, forget, **REQUEST)
     with pytest.raises(InvalidArgumentError, match=r"forgotten: .* got 4"):
-        mean_update("exact", kept, forget, **(REQUEST | {"forgotten": 4}))
+        expected_step_direction("exact", kept, forget, **(REQUEST | {"forgotten": 4}))
     with pytest.raises(UnknownPeerError, match=r"source: .* got 4"):
-        mean_update("exact", kept, forget, **(REQUEST | {"source": 4}))
+        expected_step_direction("exact", kept, forget, **(REQUEST | {"source": 4}))
     with pytest.raises(InvalidArgumentError, match=r"gradients: .* \(4, 2\) and \(3,"):
-        mean_update("exact", kept, torch.zeros(3), **REQUEST)
+        expected_step_direction("exact", kept, torch.zeros(3), **REQUEST)
     with pytest.raises(InvalidArgumentError, match=r"law, weights: .* got \(3,\)"):
-        mean_update("exact", kept, forget, **REQUEST, law=torch.ones(3))
+        expected_step_direction("exact", kept, forget, **REQUEST, law=torch.ones(3))

@@ -60,7 +60,7 @@ def test_the_start_goes_from_the_initial_to_the_trained_model_as_epsilon_grows()
 def test_what_is_released_of_any_two_models_is_within_the_sensitivity():
     run = trained()
     variant = choose_variant(RrDu(), run)
-    seen = [variant.clipped(variant.initial + far) for far in (1e3, -1e3)]
+    seen = [variant.project_model(variant.initial + far) for far in (1e3, -1e3)]
     claimed = unlearn(run, REQUEST, RrDu(hops=1)).certificate.sensitivity
     assert 0.999 * claimed < float((seen[0] - seen[1]).norm()) <= claimed
 

@@ -128,8 +128,10 @@ def _dot_product_attention(
         return None
     rows, heads, queries, width = query.shape
     scores = rows, heads, queries, key.shape[2]
-    lay = functools.partial(map, _heads)
-    task = _AttentionCall(scores, width, is_causal, scale, dropout_p, lay, _heads)
+    lay = functools.partial(map, _heads_struct)
+    task = _AttentionCall(
+        scores, width, is_causal, scale, dropout_p, lay, _heads_struct
+    )
     if not key.shape == value.shape == (rows, heads, scores[3], width):
         return None
     if not _is_supported(task, mask):
@@ -177,10 +179,12 @@ def _multi_head_attention(
 
     def lay(parts: Sequence[Tensor]) -> list[_Heads]:
         starts = range(0, parts[0].shape[2], size)
-        return [_packed_heads(p, width, turned, at) for p in parts for at in starts]
+        return [
+            _packed_heads_struct(p, width, turned, at) for p in parts for at in starts
+        ]
 
     scores = rows, heads, queries, keys
-    lay_out = functools.partial(_packed_heads, width=width)
+    lay_out = functools.partial(_packed_heads_struct, width=width)
     task = _AttentionCall(scores, width, causal, None, dropout * training, lay, lay_out)
     if not _is_supported(task, mask):
         return None
@@ -248,17 +252,21 @@ def _run_pass(
     code = _load_typed_library(parts[0].dtype)
     scale = task.width**-0.5 if task.scale is None else task.scale
     numbers = *task.scores, task.width, task.causal, scale
-    layer = _Attention(*numbers, *task.lay(parts), _heads(mask), _heads(kept))
+    layer = _Attention(
+        *numbers, *task.lay(parts), _heads_struct(mask), _heads_struct(kept)
+    )
     memory = bytearray(code.attention_room(layer))
     layer.memory = ctypes.addressof(ctypes.c_char.from_buffer(memory))
     getattr(code, name)(layer, *more)
 
 
-def _heads(x: Tensor | None) -> _Heads:
+def _heads_struct(x: Tensor | None) -> _Heads:
     return _Heads() if x is None else _Heads(x.data_ptr(), *x.stride())
 
 
-def _packed_heads(x: Tensor, width: int, turned: bool = False, at: int = 0) -> _Heads:
+def _packed_heads_struct(
+    x: Tensor, width: int, turned: bool = False, at: int = 0
+) -> _Heads:
     """Describe the heads of (steps, rows, F), or batch first, from column ``at``."""
     down, row, right = x.stride()
     down, row = (row, down) if turned else (down, row)

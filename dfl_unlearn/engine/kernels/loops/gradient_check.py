@@ -60,7 +60,7 @@ def run_trial_step(name: str, data: PeerData, model: FlatModel) -> bool:
             ) from error
         raise UnsupportedModelError(
             f"kernel: must pass a step on synthetic samples, got {name!r}, with which "
-            f"the module raises {validate.show(error)}; use auto"
+            f"the module raises {validate.safe_repr(error)}; use auto"
         ) from error
     if idle:
         raise UnsupportedModelError(

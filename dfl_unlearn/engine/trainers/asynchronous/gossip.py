@@ -162,7 +162,9 @@ class AsyncGossip(EventTrainer):
             older = event.model.ages[event.part] >= own.ages[event.part]
             self._merge_received(network, event, event.model)
             if event.tag == _TELLS:
-                self._spend_tokens(network, peer, older or self.useful == "all")
+                self._send_reactive_messages(
+                    network, peer, older or self.useful == "all"
+                )
 
     def _next_wait(self, network: Network, peer: int) -> float:
         period = math.exp(self.period_spread * network.traits[peer])
@@ -183,7 +185,9 @@ class AsyncGossip(EventTrainer):
             tokens[peer] += 1
         network.sleep(peer, self._next_wait(network, peer))
 
-    def _spend_tokens(self, network: Network, peer: int, useful: bool) -> None:
+    def _send_reactive_messages(
+        self, network: Network, peer: int, useful: bool
+    ) -> None:
         tokens = network.notes
         mean = reactive_message_count(
             self.account, tokens[peer], reserve=self.reserve, useful=useful

@@ -12,7 +12,9 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.rounds.objective import network_objective
-from dfl_unlearn.evaluation.audits.references.fixed_points import exact_target
+from dfl_unlearn.evaluation.audits.references.fixed_points import (
+    minimizer_or_fixed_point,
+)
 from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditSetting,
     ReplicatedExperiment,
@@ -36,7 +38,9 @@ class RemovalExperiment(ReplicatedExperiment):
         run = setting.run
         self.setting, self.protocol = setting, protocol
         self.claim = stated_guarantee(setting, protocol)
-        self.target = exact_target(setting.without, setting.kept, stacked=False)
+        self.target = minimizer_or_fixed_point(
+            setting.without, setting.kept, stacked=False
+        )
         self.scales = torch.ones(run.data.n, dtype=torch.float64)
         self._kept = network_objective(
             run.model, setting.kept, run.config.peer_weighting

@@ -72,7 +72,9 @@ def overwrite_forget_set(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
     return run.replaced(data=replace(data, store=store, recipe=None))
 
 
-def exact_target(run: TrainedRun, data: PeerData, *, stacked: bool) -> ExactTarget:
+def minimizer_or_fixed_point(
+    run: TrainedRun, data: PeerData, *, stacked: bool
+) -> ExactTarget:
     """Return the exact target of a run's training on ``data``.
 
     With ``stacked``, each peer has its own target, the fixed point of D-SGD. Otherwise

@@ -28,7 +28,7 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.tracing.independent_trainings import train_replicas
 from dfl_unlearn.unlearning.attempt_identity import identify_attempt
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline

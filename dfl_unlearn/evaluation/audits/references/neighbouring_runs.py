@@ -25,13 +25,13 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.fixed_points import (
     ExactTarget,
-    exact_target,
+    minimizer_or_fixed_point,
     overwrite_forget_set,
     retain_set_of,
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.tracing.independent_trainings import train_replicas
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
 
@@ -187,7 +187,7 @@ class ReplicatedExperiment:
     def before(self) -> Tensor:
         """Return the exact target on all data, shape ``(N, P)`` float64."""
         run = self.setting.run
-        return exact_target(run, run.data, stacked=self.stacked).rows
+        return minimizer_or_fixed_point(run, run.data, stacked=self.stacked).rows
 
 
 def stated_guarantee(setting: AuditSetting, protocol: UnlearningProtocol) -> AuditClaim:

@@ -22,7 +22,7 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     stated_guarantee,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.replicas import continue_replicas, train_replicas
+from dfl_unlearn.tracing.independent_trainings import continue_replicas, train_replicas
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import ClippingBall, NoisyFineTune
 
 

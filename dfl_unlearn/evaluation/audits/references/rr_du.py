@@ -9,7 +9,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.evaluation.audits.references.fixed_points import exact_target
+from dfl_unlearn.evaluation.audits.references.fixed_points import (
+    minimizer_or_fixed_point,
+)
 from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditSetting,
     ReplicatedExperiment,
@@ -32,7 +34,9 @@ class TokenWalkExperiment(ReplicatedExperiment):
     def __init__(self, setting: AuditSetting, protocol: RrDu) -> None:
         """Solve for the target and execute the protocol once."""
         self.setting, self.protocol = setting, protocol
-        self.target = exact_target(setting.without, setting.kept, stacked=False)
+        self.target = minimizer_or_fixed_point(
+            setting.without, setting.kept, stacked=False
+        )
         run = setting.run
         self.scales = torch.ones(run.topology.n, dtype=torch.float64)
         claim = stated_guarantee(setting, protocol)
@@ -42,7 +46,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
         # The certificate's noise may cover several releases; audit the initial one.
         self.claim = replace(
             claim,
-            noise_std=self._claim.start_noise,
+            noise_std=self._claim.initial_noise_std,
             sensitivity=self._claim.start.sensitivity,
         )
         points = max(2, _PATH_NUMBERS // run.model.size)
@@ -67,7 +71,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
             view = replace(view, state=PeerState(params=rows, round=view.state.round))
             route = self.protocol.route(view, self.setting.request)
             claim = self._claim
-            if claim.visit_noise > 0:  # calibrated to the number of visits
+            if claim.per_visit_noise_std > 0:  # calibrated to the number of visits
                 claim = Claim.of(self.protocol, self._base, self.setting.request, route)
             claim = replace(claim, start=replace(claim.start, noise_std=noise_std))
             token = _RetainOnlyToken(
@@ -88,7 +92,9 @@ class TokenWalkExperiment(ReplicatedExperiment):
             token = Token(self.protocol, view, request, tree, route, claim)
             return token.noised_start().expand(len(params), -1)
         bare = replace(self.protocol, public_radius=None)
-        if not self._claim.visit_noise > 0:  # visits are not noised: skip the walk
+        if (
+            not self._claim.per_visit_noise_std > 0
+        ):  # visits are not noised: skip the walk
             bare = replace(bare, hops=1)
         path = _TokenPathRecorder(np.array([0]))
         bare.unlearn(view, self.setting.request, tree, watch=path)
@@ -101,7 +107,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
 
     def shift(self, rows: Tensor) -> float:
         """Return the distance of the clipped starting point from the clipped target."""
-        clipped = self._claim.variant.clipped
+        clipped = self._claim.variant.project_model
         return float((clipped(rows[0]) - clipped(self.target.rows[0])).norm())
 
 

@@ -22,7 +22,10 @@ from torch import Tensor
 from torch.nn import functional
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.models.curvature.operators import Objective, sample_gradients
+from dfl_unlearn.models.curvature.objective_and_operators import (
+    Objective,
+    sample_gradients,
+)
 from dfl_unlearn.models.curvature.stored.packed_symmetric import (
     pack_triangle,
     triangle_size,
@@ -33,17 +36,17 @@ from dfl_unlearn.models.flat import FlatModel
 _HOPELESS = 50.0  # logit range above which the bound is treated as infinite
 
 
-def sums_size(model: FlatModel) -> int:
+def hessian_sums_length(model: FlatModel) -> int:
     """Return the length of the vector that ``hessian_sums`` returns."""
     return model.size + triangle_size(model.size)
 
 
-def sample_work(model: FlatModel) -> int:
+def hessian_cost_per_sample(model: FlatModel) -> int:
     """Return the cost of one sample's sums, in gradients of 2 P multiplications."""
     return 1 + math.ceil((model.size + 1) / 4)
 
 
-def step_work(model: FlatModel) -> int:
+def newton_step_cost(model: FlatModel) -> int:
     """Return the cost of ``newton_step``, in gradients of 2 P multiplications."""
     return math.ceil(model.size**2 / 12) + model.size
 
@@ -87,7 +90,7 @@ def hessian_sums(
             if model.structure.layers[0].bias is not None:
                 x = functional.pad(x, (0, 1), value=1.0)
             radius = max(radius, float(x.norm(dim=1).max()))
-            _add_linear_(hessian, x, outputs)
+            _add_linear_hessian_(hessian, x, outputs)
     if model.structure is None:  # linearized: the Fisher information is the Hessian
         for gradients, weights in sample_gradients(objective, theta, "model"):
             hessian.addmm_(gradients.T * weights, gradients)
@@ -144,11 +147,15 @@ def newton_step(
     logit_range = range_rate * length
     if model.loss_name == "cross-entropy" and model.structure is not None:
         logit_range = radius * float(torch.pdist(_as_weight_matrix(model, move)).max())
-    distance = step_error(logit_range, energy, l2, range_rate) + residual / l2
+    distance = (
+        newton_step_error_bound(logit_range, energy, l2, range_rate) + residual / l2
+    )
     return NewtonStep(move=move, gradient_norm=before, distance=distance)
 
 
-def step_error(rho: float, energy: float, l2: float, range_rate: float) -> float:
+def newton_step_error_bound(
+    rho: float, energy: float, l2: float, range_rate: float
+) -> float:
     """Return Delta for an exact solve; ``energy`` is v'Gv and ``range_rate`` is R."""
     if not rho <= _HOPELESS:
         return math.inf
@@ -158,7 +165,7 @@ def step_error(rho: float, energy: float, l2: float, range_rate: float) -> float
     return half + math.hypot(half, math.sqrt(q))
 
 
-def _add_linear_(hessian: Tensor, x: Tensor, outputs: Tensor) -> None:
+def _add_linear_hessian_(hessian: Tensor, x: Tensor, outputs: Tensor) -> None:
     """Add the Hessian of a linear layer; its parameters are ordered by output."""
     classes = len(hessian) // x.shape[1]
     if outputs.ndim == 1:

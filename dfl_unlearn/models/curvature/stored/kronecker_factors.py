@@ -24,7 +24,7 @@ from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.curvature.kfac import factor_shape, total_loss
 from dfl_unlearn.models.curvature.kronecker_preconditioner import EIGH_PRODUCTS
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.stored.packed_symmetric import (
     pack_triangle,
     triangle_size,
@@ -44,19 +44,21 @@ _FURTHER = 3  # smaller dampings that may follow,
 _GAIN = 0.015  # each if it flips this fraction of the forget set more
 
 
-def corrected_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
+def linear_and_conv_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
     """Return the linear and convolutional layers; other parameters stay as they are."""
     return matrix_layers(model, skip_others=True)
 
 
 def factor_dimensions(model: FlatModel) -> list[int]:
     """Return the dimensions of A and S of every layer, in storage order."""
-    return [side for layer in corrected_layers(model) for side in factor_shape(layer)]
+    return [
+        side for layer in linear_and_conv_layers(model) for side in factor_shape(layer)
+    ]
 
 
 def check_layer_calls(model: FlatModel, sample: Tensor, dtype: torch.dtype) -> None:
     """Check that each layer is called once, batch first; ``sample`` is (1, ...)."""
-    layers, theta = corrected_layers(model), torch.zeros(model.size, dtype=dtype)
+    layers, theta = linear_and_conv_layers(model), torch.zeros(model.size, dtype=dtype)
     got = ""
     for count in (2, 3):
         try:
@@ -97,7 +99,7 @@ def factor_sums(objective: Objective, theta: Tensor, draws: Tensor) -> FactorSum
     [0, 1) per stored sample, shape ``(R,)``.
     """
     model = objective.model
-    layers = corrected_layers(model)
+    layers = linear_and_conv_layers(model)
     totals = [torch.zeros(s, s, dtype=torch.float64) for s in factor_dimensions(model)]
     products = gradient_products = 0
     for chunk in _index_chunks(objective):
@@ -182,7 +184,7 @@ class _KroneckerSolver:
         ]
         self._size, self._blocks = model.size, []
         self.solve_products = 0
-        for k, layer in enumerate(corrected_layers(model)):
+        for k, layer in enumerate(linear_and_conv_layers(model)):
             (of_a, inputs), (of_s, outputs) = bases[2 * k : 2 * k + 2]
             rotated = outputs.T @ layer.matrix(gradient) @ inputs
             values = torch.outer(of_s.clamp_min(0), of_a.clamp_min(0))

@@ -118,7 +118,7 @@ class RidgeCost:
         return 3 * self.width + 8
 
     @property
-    def per_sample(self) -> int:
+    def cost_per_sample(self) -> int:
         """Cost of adding one sample to the sums."""
         return math.ceil((self.width + 1) / (4 * (self.num_classes or 1)) + 0.5)
 
@@ -130,7 +130,7 @@ class RidgeCost:
         )
 
 
-def check_range(data: PeerData) -> None:
+def check_samples_fit_exact_sums(data: PeerData) -> None:
     """Reject samples that are too large for exact sums, before summing any."""
     for chunk in torch.from_numpy(np.flatnonzero(data.keep)).split(_CHUNK):
         _quantize_features(data, chunk, total=len(data.store))

@@ -19,7 +19,7 @@ from dfl_unlearn.engine.messages.training_exposure import (
     Sent,
     training_messages_by_owner,
 )
-from dfl_unlearn.evaluation.audits.storage import load_audits
+from dfl_unlearn.evaluation.audits.save_results import load_audits
 from dfl_unlearn.reporting.html import glossary, wording
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS, certificate_status
 from dfl_unlearn.reporting.results.view import ResultsView

@@ -31,7 +31,7 @@ class LeadExample(NamedTuple):
     view: ResultsView
 
 
-def lead_header(lead: LeadExample, view: ResultsView) -> Html:
+def leading_example_header(lead: LeadExample, view: ResultsView) -> Html:
     """Return the leading example as the header, then the run's own comparison."""
     (table,) = comparison_tables(lead.view)
     return h.join(
@@ -114,7 +114,7 @@ def _setup_line(view: ResultsView) -> Html:
 def _comparison_block(view: ResultsView, table: ComparisonTable) -> Html:
     lead = wording.as_sentence(table.headline.removeprefix(f"{_title(table)}: "))
     head = ["model", *(c.title for c in table.columns), *COSTS]
-    rows = (_cells(table, row) for row in table.displayed_rows)
+    rows = (_comparison_row_cells(table, row) for row in table.displayed_rows)
     notes = (*_departure_notes(view, table), *table.notes)
     return h.tag(
         "div",
@@ -136,7 +136,7 @@ def _emphasize_percentages(sentence: str) -> Html:
     return h.join(*parts)
 
 
-def _cells(table: ComparisonTable, row: Row) -> list[object]:
+def _comparison_row_cells(table: ComparisonTable, row: Row) -> list[object]:
     scores = [
         _score_cell(column, row.scores.get(column.metric), first=k == 0)
         for k, column in enumerate(table.columns)

@@ -5,13 +5,13 @@ import numpy as np
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.reporting.html.document import Chart, chart_row
-from dfl_unlearn.reporting.html.plotly_traces import axis, dots, reference_line
+from dfl_unlearn.reporting.html.plotly_traces import axis, marker_trace, reference_line
 from dfl_unlearn.reporting.html.runs.influence import hop_curves, share_axis
 from dfl_unlearn.reporting.plots._style import percent
 from dfl_unlearn.reporting.results.figures.dilution import (
     ForgetLosses,
-    change_shares,
     forget_losses,
+    remaining_correction_fractions,
 )
 from dfl_unlearn.reporting.results.figures.series import horizontal_line
 from dfl_unlearn.reporting.results.view import ResultsView
@@ -27,13 +27,13 @@ def dilution_section(view: ResultsView) -> Html:
 
 
 def _remaining_correction_chart(view: ResultsView) -> Chart:
-    shown = change_shares(view)
+    shown = remaining_correction_fractions(view)
     who, even = view.called(shown.source), 1 / view.topology.n
     data = hop_curves(shown.predicted, ".2p")
     for k, series in enumerate(shown.measured):
         marker = {"color": data[k]["line"]["color"], "size": 6}
         hover = f"{series.name}, measured, round %{{x}}: %{{y:.2p}}"
-        data.append(dots(series, marker, hover) | {"showlegend": False})
+        data.append(marker_trace(series, marker, hover) | {"showlegend": False})
     source = (shown.measured or shown.predicted)[0]
     limit = horizontal_line(f"1/N = {percent(even)}", even, [0, max(source.x[-1], 1)])
     return Chart(

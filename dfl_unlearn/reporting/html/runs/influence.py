@@ -18,27 +18,27 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     Trace,
     axis,
     curve,
-    dots,
+    marker_trace,
     reference_line,
 )
-from dfl_unlearn.reporting.html.runs.network import (
+from dfl_unlearn.reporting.html.runs.interactive_topology import (
     MOST_FRAMES,
     MOST_SOURCES,
-    byte_scale,
     colour_levels,
     encode_shares,
     influence_bar,
     influence_colours,
     scale_floor,
+    share_decoding_params,
 )
 from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
 from dfl_unlearn.reporting.results.figures.influence import (
     InfluenceView,
     arrival_rounds,
     hop_shares,
-    lowest_share,
-    share_map,
-    spaced_rows,
+    influence_by_peer_and_round,
+    influence_scale_floor,
+    log_spaced_trace_rows,
 )
 from dfl_unlearn.reporting.results.figures.series import (
     Integers,
@@ -75,7 +75,7 @@ def share_axis(title: str, low: float, high: float) -> dict[str, Any]:
 def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     """Return a heat map of every peer's fraction of the influence by round."""
     n, who = view.topology.n, view.called(trace.source)
-    shown = share_map(trace, MOST_FRAMES)
+    shown = influence_by_peer_and_round(trace, MOST_FRAMES)
     edges = shown.edges.tolist()
     farthest = int(trace.hops.max())
     if n <= MOST_SOURCES:
@@ -94,7 +94,7 @@ def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
             short = [str(hop) for hop in trace.hops[order]]
             side = f"hops from {who}"
     else:
-        shares = trace.by_hop()[spaced_rows(trace, MOST_FRAMES)].T
+        shares = trace.by_hop()[log_spaced_trace_rows(trace, MOST_FRAMES)].T
         short = [str(hop) for hop in range(farthest + 1)]
         names = [f"mean at {format_hops(hop)}" for hop in range(farthest + 1)]
         title, side = f"Influence of {who} by hop distance", f"hops from {who}"
@@ -113,7 +113,7 @@ def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
         cells["z"] = colour_levels(shares, n).tolist()
         cells["customdata"] = [json_numbers(line, 3) for line in shares]
     else:  # one heat map per peer: one byte per cell keeps the report small
-        extra = byte_scale(n) | {"cells": encode_shares(shares, n)}
+        extra = share_decoding_params(n) | {"cells": encode_shares(shares, n)}
     return Chart(
         name="influence-heatmap",
         title=title,
@@ -164,7 +164,9 @@ def hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     profile = trace.by_hop()
     ends = [int(trace.rounds[0]), max(int(trace.rounds[-1]), int(trace.rounds[0]) + 1)]
     even = horizontal_line(f"uniform {percent(1 / n)}", 1 / n, ends)
-    data = hop_curves(hop_shares(trace), ".2p", spaced_rows(trace, 2 * MOST_FRAMES))
+    data = hop_curves(
+        hop_shares(trace), ".2p", log_spaced_trace_rows(trace, 2 * MOST_FRAMES)
+    )
     data.append(reference_line(even, "var(--soft)", ".2p"))
     return Chart(
         name="influence-hops",
@@ -179,7 +181,9 @@ def hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
         data=data,
         layout={
             "xaxis": axis("round", **log_axis(*ends)),
-            "yaxis": share_axis("mean fraction per peer", lowest_share(n), 1.3),
+            "yaxis": share_axis(
+                "mean fraction per peer", influence_scale_floor(n), 1.3
+            ),
         },
         height=380,
         caption="A hop is one edge. A curve starts in the first round in which a "
@@ -198,7 +202,7 @@ def _arrival_chart(view: ResultsView, trace: InfluenceTrace) -> Chart:
         names = [
             [escape_for_plotly(view.called(int(i))), int(trace.hops[i])] for i in peers
         ]
-        data.append(dots(front, marker, hover) | {"customdata": names})
+        data.append(marker_trace(front, marker, hover) | {"customdata": names})
         last = f", the last in round {front.y.max():.0f}" if len(peers) else ""
         told.append(f"{len(peers)} of {len(trace.hops)} peers reach {front.name}{last}")
     if shown.cone:

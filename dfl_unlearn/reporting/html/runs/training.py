@@ -2,7 +2,7 @@
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.engine.rounds.history import History
+from dfl_unlearn.engine.rounds.evaluation_history import History
 from dfl_unlearn.reporting.html.document import (
     Chart,
     chart,
@@ -14,11 +14,11 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     axis,
     category_axis,
     curve,
-    dots,
+    marker_trace,
     status_marker,
     whiskers,
 )
-from dfl_unlearn.reporting.results.figures.series import Series, evenly_spaced
+from dfl_unlearn.reporting.results.figures.series import Series, evenly_spaced_indices
 from dfl_unlearn.reporting.results.figures.training import (
     ScoreCurves,
     consensus_curve,
@@ -54,7 +54,7 @@ def peer_training_charts(view: ResultsView, peer: int) -> list[Chart]:
 
 
 def _accuracy_chart(scores: ScoreCurves, own: list[Series]) -> Chart:
-    rows = evenly_spaced(len(scores.mean.x), _MOST_POINTS)
+    rows = evenly_spaced_indices(len(scores.mean.x), _MOST_POINTS)
     three = (scores.mean, scores.worst, scores.best)
     digits = ".2%" if scores.fraction else ".4g"
     mean, worst, best = (curve(series, _BLUE, digits, rows) for series in three)
@@ -116,11 +116,11 @@ def _final_score_chart(scores: ScoreCurves) -> Chart:
 
 def _consensus_chart(view: ResultsView, history: History) -> Chart:
     shown = consensus_curve(view)
-    rows = evenly_spaced(len(history.rounds), _MOST_POINTS)
+    rows = evenly_spaced_indices(len(history.rounds), _MOST_POINTS)
     data, after = [curve(shown.training, _BLUE, ".3g", rows)], ""
     for k, (claim, point) in enumerate(shown.after):
         hover = f"after {escape_for_plotly(view.labels[k])}: %{{y:.3g}}"
-        data.append(dots(point, status_marker(claim, k), hover))
+        data.append(marker_trace(point, status_marker(claim, k), hover))
         after += f"; after {view.labels[k]} {shown.distances[k]:.3g}"
     linear = {"rangemode": "tozero", "nticks": 6}
     scale = log_axis(*shown.log_range) if shown.log_range else linear

@@ -13,7 +13,7 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.reporting.html.document import Chart, chart, data_script
 from dfl_unlearn.reporting.html.glossary import describe_metric
-from dfl_unlearn.reporting.html.sweeps.markers import (
+from dfl_unlearn.reporting.html.sweeps.guarantee_markers import (
     COLOURS,
     GREY,
     INK,
@@ -23,7 +23,7 @@ from dfl_unlearn.reporting.html.sweeps.markers import (
     round_for_chart,
     select_menu,
 )
-from dfl_unlearn.reporting.results.figures.sweep_lines import (
+from dfl_unlearn.reporting.results.figures.sweep_data import (
     Group,
     Place,
     SummaryLine,
@@ -175,7 +175,7 @@ def _explorer_data(
                 request,
                 claim.status,
                 format_guarantee(claim),
-                round_for_chart(claim.position),
+                round_for_chart(claim.plottable_epsilon),
                 int(claim.holds),
             ]
             for (place, protocol, request), claim in zip(groups, claims, strict=True)

@@ -5,16 +5,23 @@ from collections import Counter
 from collections.abc import Sequence
 
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.reporting.html.sweeps.markers import format_over_seeds, percent
-from dfl_unlearn.reporting.html.sweeps.networks import describe_correlations
+from dfl_unlearn.reporting.html.sweeps.guarantee_markers import (
+    format_over_seeds,
+    percent,
+)
+from dfl_unlearn.reporting.html.sweeps.influence_vs_spectral_gap import (
+    describe_correlations,
+)
 from dfl_unlearn.reporting.html.wording import SCOPES
-from dfl_unlearn.reporting.results.figures.sweep_lines import (
+from dfl_unlearn.reporting.results.figures.sweep_data import (
     CombinedGuarantee,
     SeedStatistics,
     SweepLines,
 )
-from dfl_unlearn.reporting.results.figures.sweep_networks import GapPanel
-from dfl_unlearn.reporting.results.figures.sweep_privacy import PrivacyPanel
+from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
+    GapPanel,
+)
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import PrivacyPanel
 
 # A setting, and the protocols that guarantee the same epsilon there.
 _Rivals = tuple[PrivacyPanel, dict[str, tuple[CombinedGuarantee, SeedStatistics]]]
@@ -54,7 +61,7 @@ def describe_result(
 
 
 def _describe_privacy(panels: Sequence[PrivacyPanel]) -> tuple[str, ...]:
-    shared = _most_shared_epsilon(panels)
+    shared = _most_common_epsilon(panels)
     if shared:
         return _describe_ranking(*shared)
     claimed = [
@@ -66,7 +73,7 @@ def _describe_privacy(panels: Sequence[PrivacyPanel]) -> tuple[str, ...]:
     setting = f"with {panel.name}, " if panel.name else ""
     return (
         f"At the smallest guaranteed epsilon, ε = {round_up(epsilon):g}, "
-        f"{setting}{protocol} {_verb_with_caveat(claim)} {format_over_seeds(value)} "
+        f"{setting}{protocol} {_reaches_phrase(claim)} {format_over_seeds(value)} "
         f"test accuracy{_retrained_suffix(panel, protocol)}.",
     )
 
@@ -77,13 +84,13 @@ def _guaranteed_points(
     """Return (protocol, epsilon, guarantee, accuracy) for guarantees with ε > 0."""
     return [
         (name, line.claim.epsilon, line.claim, line.worlds["after"])
-        for name, lines in panel.protocols.items()
+        for name, lines in panel.lines_by_protocol.items()
         for line in lines
         if line.claim.holds and line.claim.epsilon
     ]
 
 
-def _most_shared_epsilon(
+def _most_common_epsilon(
     panels: Sequence[PrivacyPanel],
 ) -> tuple[float, list[_Rivals]] | None:
     """Find the smallest epsilon that most protocols share, with their results."""
@@ -134,7 +141,7 @@ def _describe_ranking(epsilon: float, compared: Sequence[_Rivals]) -> tuple[str,
     )
     where = f" with {panel.name}" if panel.name else ""
     text = (
-        f"At ε = {epsilon:g}{where}, {winner} {_verb_with_caveat(claim)} "
+        f"At ε = {epsilon:g}{where}, {winner} {_reaches_phrase(claim)} "
         f"{format_over_seeds(value)} test accuracy; "
         f"{others}{_retrained_suffix(panel, winner)}."
     )
@@ -184,13 +191,13 @@ def _clearly_differ(one: SeedStatistics, other: SeedStatistics) -> bool:
     return abs(one.mean - other.mean) > one.spread + other.spread
 
 
-def _verb_with_caveat(claim: CombinedGuarantee) -> str:
+def _reaches_phrase(claim: CombinedGuarantee) -> str:
     words = {"certified_conditional": " (certified under assumptions)"}
     return f"reaches{words.get(claim.status, '')}"
 
 
 def _retrained_suffix(panel: PrivacyPanel, protocol: str) -> str:
-    for line in panel.protocols[protocol]:
+    for line in panel.lines_by_protocol[protocol]:
         if "reference" in line.worlds:
             return f" (retrained: {percent(line.worlds['reference'].mean)})"
     return ""

@@ -11,9 +11,9 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.reporting.html.sweeps.explorer import metric_sort_key
-from dfl_unlearn.reporting.html.sweeps.markers import number_text
+from dfl_unlearn.reporting.html.sweeps.guarantee_markers import number_text
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.figures.sweep_lines import (
+from dfl_unlearn.reporting.results.figures.sweep_data import (
     SeedStatistics,
     SummaryLine,
     SweepLines,
@@ -251,5 +251,5 @@ def _collapse_if_long(words: str, table: Html, rows: int) -> Html:
 
 
 def _truncate_message(text: str) -> str:
-    text = validate.clean(text.replace("\n", " "))
+    text = validate.strip_control_chars(text.replace("\n", " "))
     return text if len(text) <= _MESSAGE else f"{text[: _MESSAGE - 1]}…"

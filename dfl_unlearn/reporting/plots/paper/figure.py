@@ -30,7 +30,7 @@ from dfl_unlearn.reporting.plots.paper.layout import (
     frozen_layout,
 )
 from dfl_unlearn.reporting.plots.paper.page_style import NARROW, FigureSpec
-from dfl_unlearn.reporting.plots.paper.text import (
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_long_label,
     font_scaled,
     small_font_size,
@@ -112,8 +112,9 @@ class PaperFigure(Figure):
         format = cast(Format, path.suffix.lower()[1:])
         if format not in FORMATS:
             raise InvalidArgumentError(
-                f"path: must end in .pdf, .svg or .png, got {validate.show(path.name)}"
-                "; animate() writes .gif and .mp4, frame().to_csv() the data"
+                "path: must end in .pdf, .svg or .png, got "
+                f"{validate.safe_repr(path.name)}; animate() writes .gif and .mp4, "
+                "frame().to_csv() the data"
             )
         data = render(self, format, dpi)
         make_folder(path.parent)
@@ -123,9 +124,9 @@ class PaperFigure(Figure):
             _LOG.warning(
                 "%s: %d labels are clipped or overlap, e.g. %s; give a larger size "
                 "or a smaller font_size, or only a width so that the height is fitted",
-                validate.clean(path.name),
+                validate.strip_control_chars(path.name),
                 len(crowded),
-                validate.show(crowded[0]),
+                validate.safe_repr(crowded[0]),
             )
         return path
 

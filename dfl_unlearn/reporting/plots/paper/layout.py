@@ -14,7 +14,7 @@ from matplotlib.text import Annotation, Text
 from matplotlib.ticker import FixedFormatter, FixedLocator
 
 from dfl_unlearn.reporting.plots._style import separate_labels
-from dfl_unlearn.reporting.plots.paper.text import text_height, wrap_to_width
+from dfl_unlearn.reporting.plots.paper.text_wrapping import text_height, wrap_to_width
 
 LINE_NAME = "line name"
 """Label that marks right-edge annotations which must not overlap."""

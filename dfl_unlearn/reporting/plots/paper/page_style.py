@@ -91,7 +91,7 @@ def _parse_size(size: Any) -> tuple[float | None, float | None]:
     if isinstance(width, str | tuple | list):
         raise InvalidArgumentError(
             "size: must be 'column', 'page', a width or (width, height), got "
-            f"{validate.show(size)}; give inches, e.g. (3.5, 2.4)"
+            f"{validate.safe_repr(size)}; give inches, e.g. (3.5, 2.4)"
         )
     why = "give inches, of 25.4 mm or 72 points each"
     validate.number(size=width, at_least=2, at_most=50, why=why)
@@ -112,15 +112,16 @@ def _resolve_font(font: str | Path) -> str:
             return str(font_manager.get_font(path).family_name)
         except (OSError, RuntimeError, ValueError) as error:
             raise InputFileError(
-                f"font: must be a readable font file, got {validate.show(path)} "
-                f"({validate.clean(str(error))}); give a .ttf file, or a font's name"
+                f"font: must be a readable font file, got {validate.safe_repr(path)} "
+                f"({validate.strip_control_chars(str(error))}); give a .ttf file, or a "
+                "font's name"
             ) from error
     known = {name.lower(): name for name in (*manager.get_font_names(), *_GENERIC)}
     if font.lower() not in known:
         near = difflib.get_close_matches(font.lower(), known, n=1, cutoff=0.7)
         hint = f"did you mean {known[near[0]]!r}? Otherwise " if near else ""
         raise InvalidArgumentError(
-            f"font: must be installed, got {validate.show(font)}; {hint}give the path "
-            "of its .ttf file, 'serif', or 'STIXGeneral', which matches Times"
+            f"font: must be installed, got {validate.safe_repr(font)}; {hint}give the "
+            "path of its .ttf file, 'serif', or 'STIXGeneral', which matches Times"
         )
     return known[font.lower()]

@@ -53,9 +53,10 @@ def find_ffmpeg() -> str:
     name = str(rcParams["animation.ffmpeg_path"])
     if (program := shutil.which(name)) is None:
         raise DependencyError(
-            f"path: an .mp4 needs the program ffmpeg, got no {validate.show(name)} on "
-            "the PATH; install it (apt install ffmpeg, brew install ffmpeg or conda "
-            "install -c conda-forge ffmpeg), or write a .gif instead"
+            "path: an .mp4 needs the program ffmpeg, got no "
+            f"{validate.safe_repr(name)} on the PATH; install it (apt install ffmpeg, "
+            "brew install ffmpeg or conda install -c conda-forge ffmpeg), or write a "
+            ".gif instead"
         )
     return program
 
@@ -82,9 +83,9 @@ def encode_mp4(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> b
             log.seek(0)
             said = log.read().decode(errors="replace").strip()
             raise DependencyError(
-                f"path: an .mp4 needs an ffmpeg that writes H.264, got exit code "
-                f"{process.returncode} and {validate.show(said)}; install a build with "
-                "libx264, or write a .gif"
+                "path: an .mp4 needs an ffmpeg that writes H.264, got exit code "
+                f"{process.returncode} and {validate.safe_repr(said)}; install a build "
+                "with libx264, or write a .gif"
             )
         return film.read_bytes()
 

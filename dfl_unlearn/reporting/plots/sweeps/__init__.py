@@ -21,10 +21,12 @@ from dfl_unlearn._core.files.atomic import make_folder, write_file
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError, UnknownNameError
 from dfl_unlearn.reporting.plots.formats import FORMATS, Format
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
+from dfl_unlearn.reporting.plots.sweeps.influence_vs_spectral_gap import (
+    front_against_gap,
+)
 from dfl_unlearn.reporting.plots.sweeps.metric_curves import axis_lines, heat
-from dfl_unlearn.reporting.plots.sweeps.networks import front_against_gap
-from dfl_unlearn.reporting.plots.sweeps.privacy import privacy_utility
-from dfl_unlearn.reporting.results.figures.sweep_lines import UTILITY
+from dfl_unlearn.reporting.plots.sweeps.privacy_utility_curves import privacy_utility
+from dfl_unlearn.reporting.results.figures.sweep_data import UTILITY
 from dfl_unlearn.reporting.results.sweep import SweepView
 
 __all__ = [
@@ -76,14 +78,14 @@ def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
     return filled(entry)
 
 
-def sweep_plot(view: SweepView, name: str) -> Callable[..., None]:
+def sweep_plot_by_name(view: SweepView, name: str) -> Callable[..., None]:
     """Look up a sweep's plot function ``(view, figure, **options)`` by name."""
     known: dict[str, Callable[..., None]] = {"lines": _plot_lines, "heat": _plot_heat}
     known.update(_candidate_plots(view))
     if name not in known:
         raise UnknownNameError(
-            f"name: must be a figure of this sweep, got {validate.show(name)}; there "
-            f"are {', '.join(known)}"
+            f"name: must be a figure of this sweep, got {validate.safe_repr(name)}; "
+            f"there are {', '.join(known)}"
         )
     return known[name]
 
@@ -128,18 +130,21 @@ def _chosen_axes(
 ) -> tuple[list[str], dict[str, Any]]:
     """Return the full names of the axes to draw (default: the first) and to fix."""
     validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
-    fixed = {_full_name(view, axis): value for axis, value in (where or {}).items()}
+    fixed = {
+        _full_axis_name(view, axis): value for axis, value in (where or {}).items()
+    }
     if axes is None:
         axes = [axis for axis in _varying_axes(view) if axis not in fixed][:count]
     if not isinstance(axes, list | tuple) or len(axes) != count:
         raise InvalidArgumentError(
-            f"axes: must be {count} of the sweep's axes, got {validate.show(axes)}; "
-            f"it varies {', '.join(_varying_axes(view)) or 'nothing'}"
+            f"axes: must be {count} of the sweep's axes, got "
+            f"{validate.safe_repr(axes)}; it varies "
+            f"{', '.join(_varying_axes(view)) or 'nothing'}"
         )
-    return [_full_name(view, axis) for axis in axes], fixed
+    return [_full_axis_name(view, axis) for axis in axes], fixed
 
 
-def _full_name(view: SweepView, name: str) -> str:
+def _full_axis_name(view: SweepView, name: str) -> str:
     """Expand a suffix such as ``epsilon`` to its axis if unique, else return it."""
     meant = [axis for axis in view.axes if axis.endswith(f".{name}")]
     return meant[0] if len(meant) == 1 and name not in view.axes else name

@@ -20,28 +20,28 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     legend_below,
     resize,
 )
-from dfl_unlearn.reporting.plots.paper.text import (
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     escape_long_label,
     font_scaled,
-    row_names,
     small_font_size,
     text_height,
     text_width,
     wrap_to_width,
+    wrapped_row_labels,
 )
-from dfl_unlearn.reporting.plots.sweeps.shared import (
+from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     curve_rows,
     draw_curve,
     format_seed_count,
-    value_axis,
+    format_value_axis,
 )
-from dfl_unlearn.reporting.results.figures.sweep_axes import (
+from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines, cell_text
+from dfl_unlearn.reporting.results.figures.sweep_metric_curves import (
     AxisCurves,
     AxisScale,
     axis_curves,
     heat_grids,
 )
-from dfl_unlearn.reporting.results.figures.sweep_lines import SweepLines, cell_text
 from dfl_unlearn.reporting.results.sweep import SweepView
 
 MOST_LINES = 12
@@ -88,7 +88,7 @@ def axis_lines(
             axes.plot(again.x, again.y, zorder=1, **look)
         handles.append(Line2D([], [], label=again.name, **look))
     add_height(figure, _scale_axis(axes, scale, width - font_scaled(1.0)))
-    value_axis(axes, metric, lines[0].lines[0].unit)
+    format_value_axis(axes, metric, lines[0].lines[0].unit)
     words = "" if world == "after" else f", {world}"
     axes.set_title(
         f"{format_seed_count(lines)}{words}",
@@ -103,7 +103,9 @@ def axis_lines(
 def _line_rows(shown: AxisCurves, metric: str, axis: str) -> Rows:
     yield from curve_rows(shown.curves)
     if again := shown.retrained:
-        values = {shown.scale.place(value): value for value in shown.scale.values}
+        values = {
+            shown.scale.coordinate_of(value): value for value in shown.scale.values
+        }
         same = {"series": again.name, "metric": metric, "claim": ""}
         for x, mean in zip(again.x.tolist(), again.y, strict=True):
             yield {**same, axis: values[x], "mean": mean}
@@ -130,7 +132,7 @@ def heat(
     width, narrow = available_width(figure, COLUMN if len(cells) == 1 else TWO_COLUMNS)
     columns = 1 if narrow else min(3, len(cells))
     down = -(-len(cells) // columns)
-    names, row = row_names(_tick_labels(shown.up), 0.22 * width)
+    names, row = wrapped_row_labels(_tick_labels(shown.up), 0.22 * width)
     beside = font_scaled(1.3) + max(
         text_width(name, font_scaled(8.5)) for name in names
     )
@@ -163,7 +165,7 @@ def heat(
     for panel in panels[:, 0]:
         panel.set_ylabel(escape_long_label(shown.up.name))
     bar = figure.colorbar(image, ax=panels, shrink=0.9, aspect=20 * down)
-    value_axis(bar.ax, metric, shown.unit)
+    format_value_axis(bar.ax, metric, shown.unit)
     bar.outline.set_visible(False)
     resize(figure, width, down * high + below + font_scaled(0.5))
     keep_rows(
@@ -212,7 +214,7 @@ def _tick_labels(scale: AxisScale) -> list[str]:
 
 def _scale_axis(axes: Axes, scale: AxisScale, width: float) -> float:
     """Set up the horizontal axis and return the height of its category labels."""
-    places = [scale.place(value) for value in scale.values]
+    places = [scale.coordinate_of(value) for value in scale.values]
     axes.set_xlabel(escape_long_label(scale.name))
     if scale.kind == "names":
         axes.set_xlim(-0.5, len(places) - 0.5)

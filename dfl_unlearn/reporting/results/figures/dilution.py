@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.reporting.results.figures.peer_focus import chosen_peer
 from dfl_unlearn.reporting.results.figures.series import Series, hop_means
 from dfl_unlearn.reporting.results.view import ResultsView
@@ -49,7 +49,7 @@ class ForgetLosses:
     levels: Mapping[str, float]
 
 
-def change_shares(view: ResultsView) -> ChangeShares:
+def remaining_correction_fractions(view: ResultsView) -> ChangeShares:
     """Return the remaining fraction of one peer's correction by mixing round."""
     source, measured = view.source_peer, None
     if outcome := _outcome_with_gossip(view):
@@ -69,7 +69,7 @@ def change_shares(view: ResultsView) -> ChangeShares:
         () if measured is None else hop_means(rounds, measured, hops, _MOST_CURVES, 0)
     )
     config = view.run.config
-    other = config.schedule is not None or "trainer" in theory_gaps(config)
+    other = config.schedule is not None or "trainer" in deviations_from_dsgd(config)
     return ChangeShares(
         caveat=", under fixed weights" if other else "",
         source=source,

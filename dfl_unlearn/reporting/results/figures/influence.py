@@ -63,12 +63,12 @@ class ArrivalRounds:
     log_range: tuple[float, float]
 
 
-def lowest_share(n: int) -> float:
+def influence_scale_floor(n: int) -> float:
     """Return the lower end of the influence scale, 2 % of the uniform share."""
     return 0.02 / n
 
 
-def spaced_rows(trace: InfluenceTrace, most: int) -> Integers:
+def log_spaced_trace_rows(trace: InfluenceTrace, most: int) -> Integers:
     """Return geometrically spaced rows of a trace, including the first and last."""
     count = len(trace.rounds)
     if count <= most:
@@ -93,13 +93,16 @@ def share_rows(view: InfluenceView, rows: Iterable[int]) -> Iterator[dict[str, A
 
 def hop_shares(trace: InfluenceTrace) -> tuple[Series, ...]:
     """Return the mean fraction per peer by round, one curve per hop distance."""
-    lowest = lowest_share(len(trace.hops)) / 10
+    lowest = influence_scale_floor(len(trace.hops)) / 10
     return hop_means(trace.rounds, trace.shares(), trace.hops, _MOST_CURVES, lowest)
 
 
-def share_map(trace: InfluenceTrace, most_rounds: int) -> ShareMap:
+def influence_by_peer_and_round(trace: InfluenceTrace, most_rounds: int) -> ShareMap:
     """Return every peer's fraction by round; it is 0 outside the light cone."""
-    rows, peers = spaced_rows(trace, most_rounds), np.argsort(trace.hops, kind="stable")
+    rows, peers = (
+        log_spaced_trace_rows(trace, most_rounds),
+        np.argsort(trace.hops, kind="stable"),
+    )
     peers = peers[trace.hops[peers] >= 0]  # without those that have left
     edges = np.append(trace.rounds[rows], trace.rounds[-1] + 1)
     return ShareMap(edges, peers, trace.shares()[rows][:, peers].T)

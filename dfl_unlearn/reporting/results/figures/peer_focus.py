@@ -25,7 +25,7 @@ class FocusedView(ResultsView):
         return super().source_peer if self.chosen is None else self.chosen
 
 
-def focus_view(
+def view_with_source(
     view: ResultsView, peer: int | str | None, positions: Positions | None = None
 ) -> ResultsView:
     """Return the view with this source and positions; None leaves either as is."""

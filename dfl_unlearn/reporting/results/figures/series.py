@@ -75,7 +75,7 @@ def format_hops(hops: int) -> str:
     return f"{hops} hop{'' if hops == 1 else 's'}"
 
 
-def evenly_spaced(count: int, most: int) -> Integers:
+def evenly_spaced_indices(count: int, most: int) -> Integers:
     """Return up to ``most`` even-spaced indices below ``count``, with both ends."""
     return np.unique(np.linspace(0, count - 1, min(count, most)).astype(np.int64))
 
@@ -85,7 +85,7 @@ def hop_means(
 ) -> tuple[Series, ...]:
     """Average ``(T', N)`` values by hop distance; means up to ``above`` become NaN."""
     curves = []
-    for hop in evenly_spaced(int(hops.max()) + 1, most):
+    for hop in evenly_spaced_indices(int(hops.max()) + 1, most):
         mean = values[:, hops == hop].mean(axis=1)
         shown = np.where(mean > above, mean, np.nan)
         curves.append(Series(format_hops(hop), rounds, shown))

@@ -6,7 +6,7 @@ from dataclasses import dataclass, fields, is_dataclass
 import numpy as np
 
 from dfl_unlearn.engine.config import trainers
-from dfl_unlearn.engine.rounds.history import History
+from dfl_unlearn.engine.rounds.evaluation_history import History
 from dfl_unlearn.engine.run import TrainedRun, describe_scoring
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.results.figures.series import (
@@ -90,7 +90,7 @@ def consensus_curve(view: ResultsView) -> ConsensusCurve:
     )
 
 
-def traffic_curves(runs: Mapping[str, TrainedRun]) -> tuple[Series, ...]:
+def score_vs_bytes_curves(runs: Mapping[str, TrainedRun]) -> tuple[Series, ...]:
     """Return each run's mean test score against the bytes that all its peers sent."""
     scores = sorted({run.rising_score for run in runs.values()})
     if len(scores) != 1:

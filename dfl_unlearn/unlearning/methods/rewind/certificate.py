@@ -9,12 +9,15 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from dfl_unlearn.accounting.bounds.trajectory import Regime, trajectory_sensitivity
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
+    Regime,
+    trajectory_sensitivity,
+)
 from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_of,
+    status_from_assumptions,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.noise.release import GaussianRelease
@@ -29,7 +32,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import LossConstants
 from dfl_unlearn.unlearning.methods.rewind.restart_state import RewindCheckpoint
-from dfl_unlearn.unlearning.methods.rewind.rounding import rounding_of_training
+from dfl_unlearn.unlearning.methods.rewind.rounding import training_rounding_bound
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalTask,
     exact_certificate,
@@ -113,7 +116,7 @@ class Claim:
         }
 
 
-def calibrate_claim(
+def calibrate_guarantee(
     method: R2dHyperparameters,
     task: LocalTask[TensorBatch],
     constants: LossConstants,
@@ -167,7 +170,7 @@ def calibrate_claim(
         bound=method.bound,
         start_error=start.error,
     )
-    rounding = rounding_of_training(
+    rounding = training_rounding_bound(
         model=task.model,
         dtype=task.params.dtype,
         start_norm=_start_norm(history, start),
@@ -250,7 +253,7 @@ def release_noised_params(
         rng=rng,
         group_size=task.forget_size,
         scope="release",
-        status=status_of(claim.assumptions, adaptive=request.adaptive),
+        status=status_from_assumptions(claim.assumptions, adaptive=request.adaptive),
         assumptions=tuple(each.name for each in claim.assumptions),
     )
     task.ledger.commit(request.request_id)

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.bounds.trajectory import Regime, TrajectoryBound
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import Regime, TrajectoryBound
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,

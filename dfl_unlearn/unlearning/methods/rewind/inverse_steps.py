@@ -30,7 +30,7 @@ from dfl_unlearn.errors import (
     SolverNotConvergedError,
 )
 from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.smoothness import largest_eigenvalue
 from dfl_unlearn.rng import RngTree
 
@@ -149,7 +149,9 @@ def rewind(
         exceeded = exceeded or (
             smoothness is not None and _exceeds_smoothness(known, smoothness)
         )
-        _check_step(rate, known, step, estimated=smoothness is None or exceeded)
+        _check_step_invertible(
+            rate, known, step, estimated=smoothness is None or exceeded
+        )
         undone = undo_step(objective, state, rate, decay=decay)
         off = undone.residual + rounding * float(state.norm())
         error = (error + off) / (1 - rate * known)
@@ -186,7 +188,9 @@ def _estimate_curvature(
     return abs(found) if math.isfinite(found) else 0.0  # a Hessian of 0 gives NaN
 
 
-def _check_step(rate: float, curvature: float, step: int, *, estimated: bool) -> None:
+def _check_step_invertible(
+    rate: float, curvature: float, step: int, *, estimated: bool
+) -> None:
     if rate * curvature >= 1:
         how = "estimated" if estimated else "bounded"
         raise ReconstructionError(

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from torch import nn
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.bounds.trajectory import Regime
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import Regime
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.models.curvature.smoothness import (
     estimate_gradient_bound,
@@ -81,9 +81,9 @@ class LossConstants:
                     note=f"give {key}, or safety to have it estimated",
                 )
             found.append(replace(constant, name=_NAMES[key]))
-        return [*found, self._regime_assumed(regime)]
+        return [*found, self._convexity_assumption(regime)]
 
-    def _regime_assumed(self, regime: Regime) -> Assumption:
+    def _convexity_assumption(self, regime: Regime) -> Assumption:
         """Return the assumption behind the convexity regime."""
         convex = self.strong_convexity
         known = convex is not None and convex.source == "proven"

@@ -4,7 +4,7 @@ Mu and Klabjan (2025), *Rewind-to-delete: certified machine unlearning for nonco
 functions*. Starting from the state after T - K training steps, which is stored or
 reconstructed, the last K steps are repeated on the retain set. Gaussian noise covers
 the distance between the result and retraining without the forget set;
-``accounting.bounds.trajectory`` has that bound.
+``accounting.bounds.rewind_sensitivity`` has that bound.
 
 =========================  =====================================================
 symbol                     name here
@@ -58,7 +58,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.rewind.certificate import (
     build_certificate,
-    calibrate_claim,
+    calibrate_guarantee,
     release_noised_params,
     repeated_training_certificate,
 )
@@ -191,7 +191,7 @@ class R2d(R2dHyperparameters):
             constants = gather_constants(self, task, work, rng)
             if constants is None:
                 return work.outcome(notes=(_budget_stop_note(0, wanted, history),))
-            claim = calibrate_claim(self, task, constants, start)
+            claim = calibrate_guarantee(self, task, constants, start)
         work.set(start.params)
         done = repeat_training(work, history, history.batch_rows, first=start.step)
         info = {"rewind_steps": float(history.steps - start.step), **start.info}

@@ -25,7 +25,7 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
 from dfl_unlearn.unlearning.methods.rewind.inverse_steps import rewind
@@ -103,7 +103,7 @@ def find_checkpoint(
     )
 
 
-def step_rounding(params: Tensor) -> float:
+def step_rounding_error(params: Tensor) -> float:
     """Return the relative rounding of one training step in the type of a state."""
     return float(torch.finfo(params.dtype).eps)
 
@@ -180,7 +180,7 @@ def _reconstruct_checkpoint(
             rng=rng,
             decay=history.weight_decay,
             smoothness=smooth,
-            rounding=step_rounding(task.params),
+            rounding=step_rounding_error(task.params),
             stop=work.spent,
             count=count,
         )
@@ -195,7 +195,7 @@ def _reconstruct_checkpoint(
     if found.exceeded:
         curvature = "contradicted"
     params = found.params.to(task.params)
-    error = found.error + step_rounding(params) * float(found.params.norm())
+    error = found.error + step_rounding_error(params) * float(found.params.norm())
     if not error <= method.start_error:
         _raise_start_error_exceeded(
             method, f"the error of the reconstructed state may be {error:.3g}"

@@ -23,7 +23,10 @@ from dataclasses import dataclass
 import torch
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.bounds.trajectory import Regime, trajectory_sensitivity
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
+    Regime,
+    trajectory_sensitivity,
+)
 from dfl_unlearn.models.flat import FlatModel
 
 ROUNDING_SHARE = 0.01
@@ -89,7 +92,7 @@ class RoundingBound:
         ]
 
 
-def rounding_of_training(
+def training_rounding_bound(
     *,
     model: FlatModel,
     dtype: torch.dtype,

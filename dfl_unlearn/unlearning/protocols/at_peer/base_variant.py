@@ -1,7 +1,7 @@
 """Base variant of ``at-peer``: run the method at the owners, then gossip.
 
 Only the owners' models are corrected; subclasses propagate the correction in
-``reenter`` or ``after_round``. All communication goes through ``Transport``.
+``propagate_result`` or ``after_round``. All communication goes through ``Transport``.
 """
 
 from collections.abc import Mapping
@@ -29,12 +29,13 @@ from dfl_unlearn.unlearning.protocols.at_peer.certificate import certificate_in_
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
 from dfl_unlearn.unlearning.requests.dilution import (
     carry_round,
-    check_mixes,
+    check_plain_mixing_averages,
     forgotten_rows,
     gossip_once,
     mean_losses,
 )
 from dfl_unlearn.unlearning.requests.dissemination import check_resumable
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -46,7 +47,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     only,
     uses_of,
 )
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 
 @dataclass(kw_only=True, eq=False)
@@ -139,14 +139,14 @@ class RequesterVariant:
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Raise if an owner lacks something that the method needs."""
         if self.protocol.gossip_rounds and self.protocol.gossip_after == "mix":
-            check_mixes(run)
+            check_plain_mixing_averages(run)
         protocol = self.protocol
         self.check_model(run.model, run.data.num_classes)
         for peer in request.peers:
             task = local_task(run, request, peer, budget=protocol.budget)
             check_task(protocol.method, only(task, uses_of(protocol.method)))
 
-    def reenter(self, start: CorrectedState) -> None:
+    def propagate_result(self, start: CorrectedState) -> None:
         """Propagate the owners' results before the first gossip round."""
 
     def after_round(
@@ -182,7 +182,7 @@ class RequesterVariant:
             personal=dict(run.personal),
         )
         start.take(results)
-        self.reenter(start)
+        self.propagate_result(start)
         data = run.data.without(request)
         state = PeerState(params=start.params, round=run.state.round)
         cost, repeated = start.cost, Cost()

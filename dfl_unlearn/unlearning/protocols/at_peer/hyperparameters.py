@@ -9,7 +9,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
-from dfl_unlearn.unlearning.certificates.influence_weights import InfluenceWeights
+from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.single_model.interface import (

@@ -20,6 +20,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.base_variant import (
     RequesterVariant,
     run_local_method,
 )
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalTask,
     UnlearningMethod,
@@ -29,7 +30,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     only,
     uses_of,
 )
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 _FORGOTTEN: frozenset[str] = frozenset({"forget_inputs", "forget_labels"})
 
@@ -77,7 +77,7 @@ class AllPeersVariant(RequesterVariant):
         for task in self._tasks(run, request).values():
             check_task(method, only(task, uses_of(method)))
 
-    def reenter(self, start: CorrectedState) -> None:
+    def propagate_result(self, start: CorrectedState) -> None:
         """Run the method at the other peers."""
         method, tasks = self.neighbours_method, self._tasks(start.run, start.request)
         results = {
@@ -147,7 +147,7 @@ class NotifyVariant(AllPeersVariant):
                 "the samples, which discloses them"
             )
 
-    def reenter(self, start: CorrectedState) -> None:
+    def propagate_result(self, start: CorrectedState) -> None:
         """Flood the request (with ``share_forget``, the samples) and run the method."""
         protocol, run, request = self.protocol, start.run, start.request
         size = len(json.dumps(request_to_dict(request)).encode())
@@ -173,7 +173,7 @@ class NotifyVariant(AllPeersVariant):
                 f"themselves were sent to {told}, who must be trusted to delete them"
             )
         start.notes = tuple(notes)
-        super().reenter(start)
+        super().propagate_result(start)
 
 
 def without_noise(

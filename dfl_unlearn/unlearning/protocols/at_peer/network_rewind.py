@@ -22,7 +22,7 @@ from dfl_unlearn.engine.personal_state import Personal
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     MissingRecordError,
@@ -38,13 +38,13 @@ from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.base_variant import RequesterVariant
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
 from dfl_unlearn.unlearning.protocols.at_peer.rewind_certificate import (
+    a_priori_sensitivity_bound,
     exact_certificate,
-    network_bound,
     release_noised_models,
 )
 from dfl_unlearn.unlearning.requests.dissemination import check_resumable, train_and_log
 from dfl_unlearn.unlearning.requests.training_messages import (
-    log_training,
+    log_training_cost,
     setup_after_request,
 )
 from dfl_unlearn.unlearning.single_model.interface import methods
@@ -83,7 +83,7 @@ class RewindNetworkVariant(RequesterVariant):
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training that cannot be resumed from an earlier round."""
         check_resumable(config, "reentry='rewind_network'")
-        if why := theory_gaps(config).get("steps"):
+        if why := deviations_from_dsgd(config).get("steps"):
             raise UnsupportedRequestError(
                 f"reentry: must not be 'rewind_network' for a run trained with {why}; "
                 "its guarantees assume plain gradient steps"
@@ -114,7 +114,7 @@ class RewindNetworkVariant(RequesterVariant):
             run, request, start, params, stays, transport
         )
         certificate = None
-        method = _noisy_method(protocol)
+        method = _method_if_noisy(protocol)
         if start == 0 and not stays.any():
             certificate = exact_certificate(run, request)
         elif method is not None:
@@ -152,7 +152,7 @@ class RewindNetworkVariant(RequesterVariant):
             messages=transport.log,
             info={"rewind_rounds": float(rounds - start)},
             notes=tuple(notes),
-            personal=_checkpoint_as_personal(params, start),
+            personal=_checkpoint_as_personal_state(params, start),
         )
 
 
@@ -178,7 +178,7 @@ def _check_fields(protocol: AtPeerFields) -> None:
             "gossip_rounds: must be 0 with reentry='rewind_network', got "
             f"{protocol.gossip_rounds}; the replayed rounds are gossip already"
         )
-    if protocol.influence_threshold and _noisy_method(protocol) is not None:
+    if protocol.influence_threshold and _method_if_noisy(protocol) is not None:
         raise InvalidHyperparameterError(
             "influence_threshold: must be 0 with an epsilon or noise_std, got "
             f"{protocol.influence_threshold}; no bound is known if some peers do not "
@@ -200,12 +200,12 @@ def _check_run(protocol: AtPeerFields, run: TrainedRun, request: ForgetRequest) 
             "observer of both runs: use retrain with coupled=False"
         )
     start, _ = _rewind_checkpoint(protocol, run)
-    asked = _noisy_method(protocol)
+    asked = _method_if_noisy(protocol)
     if start and asked is not None:
-        network_bound(asked, run, request, run.config.rounds - start)
+        a_priori_sensitivity_bound(asked, run, request, run.config.rounds - start)
 
 
-def _checkpoint_as_personal(params: Tensor, start: int) -> Personal:
+def _checkpoint_as_personal_state(params: Tensor, start: int) -> Personal:
     """Return the personal state that lets later requests use the same checkpoint."""
     if start == 0:  # the initial parameters are regenerated from the seed
         return {}
@@ -293,7 +293,7 @@ def _retrain_from_checkpoint(
     if not stays.any():
         return train_and_log(run, data, begun, rounds, transport)
     setup = setup_after_request(run, data)
-    gradients = log_training(setup, begun, rounds, transport, working=~stays)
+    gradients = log_training_cost(setup, begun, rounds, transport, working=~stays)
     held = torch.from_numpy(stays)[:, None]
 
     def fixed(state: PeerState) -> PeerState:
@@ -306,7 +306,7 @@ def _retrain_from_checkpoint(
     return state, gradients
 
 
-def _noisy_method(protocol: AtPeerFields) -> R2d | None:
+def _method_if_noisy(protocol: AtPeerFields) -> R2d | None:
     """Return the method if it adds noise, else None."""
     method = protocol.method
     return method if isinstance(method, R2d) and method.claims else None

@@ -5,7 +5,7 @@ from dataclasses import replace
 import torch
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import broadcast_multiples
+from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
 from dfl_unlearn.engine.rounds.objective import network_objective
 from dfl_unlearn.engine.run import TrainedRun
@@ -13,7 +13,7 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.influence_weights import (
+from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
     correction_weights,
 )
@@ -28,13 +28,13 @@ from dfl_unlearn.unlearning.protocols.at_peer.base_variant import (
     run_local_method,
 )
 from dfl_unlearn.unlearning.requests.dilution import right_share
-from dfl_unlearn.unlearning.single_model.tasks import local_task
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 
 
 class ScaledVariant(RequesterVariant):
     """``reentry="scaled"``: the change is scaled by N, so the mean moves by it."""
 
-    def reenter(self, start: CorrectedState) -> None:
+    def propagate_result(self, start: CorrectedState) -> None:
         """Scale every owner's change."""
         run, request = start.run, start.request
         if run.topology.n == 1:
@@ -53,7 +53,7 @@ class DeltaVariant(RequesterVariant):
         super().check(run, request)
         check_influence_weights(self.protocol.influence_weights, run, request.requester)
 
-    def reenter(self, start: CorrectedState) -> None:
+    def propagate_result(self, start: CorrectedState) -> None:
         """Broadcast the owners' changes and add every peer's multiple of them."""
         run, request, rng = start.run, start.request, start.rng
         if run.topology.n == 1:
@@ -85,7 +85,7 @@ class DeltaVariant(RequesterVariant):
             start.transport.broadcast(
                 owner, "change", run.model.size * params.element_size(), how, generator
             )
-            held = weights * broadcast_multiples(run.topology, owner, how)
+            held = weights * multiples_after_broadcast(run.topology, owner, how)
             params += torch.from_numpy(held).to(params)[:, None] * change
             start.notes += gossip_average_notes(run, owner, how, "the change")
 
@@ -95,7 +95,7 @@ class PinnedVariant(RequesterVariant):
 
     violates = (("shared model", "unchanged: the change is stored separately"),)
 
-    def reenter(self, start: CorrectedState) -> None:
+    def propagate_result(self, start: CorrectedState) -> None:
         """Move every owner's change from its shared model to its personal state."""
         run, request = start.run, start.request
         params, personal = start.params, start.personal

@@ -1,8 +1,8 @@
 """Run a single-model method at the owners of the forget set, then resume gossip.
 
 A method may access only its peer's samples, past states and model; see
-``unlearning.single_model.tasks``. For the effect of gossip on a local correction, see
-``unlearning.requests.dilution``. ``reentry`` selects how the correction reaches the
+``unlearning.single_model.build_task``. For the effect of gossip on a local correction,
+see ``unlearning.requests.dilution``. ``reentry`` selects how the correction reaches the
 other peers:
 
 ==================  ================================================================
@@ -85,7 +85,7 @@ class AtPeer(AtPeerFields):
             ``method`` without noise if it needs only the retain set and the training
             history, and fine-tuning otherwise.
         influence_weights: a_j of ``delta``; see
-            ``unlearning.certificates.influence_weights``.
+            ``unlearning.certificates.correction_weights``.
         dissemination: How ``delta`` sends the change.
         reach: Number of hops over which ``notify`` forwards the request; None reaches
             all peers.

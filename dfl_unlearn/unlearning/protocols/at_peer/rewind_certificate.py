@@ -5,10 +5,10 @@ One round of D-SGD, :math:`X^+ = W(X - \eta G(X))` (atc) or :math:`X^+ = WX - \e
 models by at most :math:`1 + \eta L`, since :math:`\|W\| \le 1`. Forgetting :math:`m_u`
 of the :math:`n_u` samples of peer u moves the stack by at most :math:`2\eta m_u G/n_u`
 (Frobenius norm); several owners combine as the root of the sum of squares. The
-single-model bound (``accounting.bounds.trajectory``) therefore holds for the stack with
-n_u in place of n, and noise of that scale on every peer's model certifies their
-**joint** release (``docs/derivations.md`` D19). A round with s local steps counts as s
-steps: for cta its local update is :math:`((1+\eta L)^s - 1)`-Lipschitz.
+single-model bound (``accounting.bounds.rewind_sensitivity``) therefore holds for the
+stack with n_u in place of n, and noise of that scale on every peer's model certifies
+their **joint** release (``docs/derivations.md`` D19). A round with s local steps counts
+as s steps: for cta its local update is :math:`((1+\eta L)^s - 1)`-Lipschitz.
 
 A convex loss gives c = 1 for atc with :math:`\eta \le 2/L`, since both the gradient
 step and W are non-expansive. For cta this requires one local step and :math:`\eta L \le
@@ -28,12 +28,15 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.accounting.bounds.trajectory import Regime, trajectory_sensitivity
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
+    Regime,
+    trajectory_sensitivity,
+)
 from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_of,
+    status_from_assumptions,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.noise.release import GaussianRelease
@@ -61,7 +64,7 @@ from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.methods.rewind.rounding import (
     RoundingBound,
-    rounding_of_training,
+    training_rounding_bound,
 )
 
 _DENSE = 2000
@@ -139,7 +142,7 @@ class NetworkBound:
     assumptions: tuple[Assumption, ...]
 
 
-def network_bound(
+def a_priori_sensitivity_bound(
     method: R2d, run: TrainedRun, request: ForgetRequest, rewind: int
 ) -> NetworkBound:
     """Compute the bound from hyperparameters, run and request, without training."""
@@ -215,7 +218,7 @@ def _rounding_error(
             slopes.append(float(known["gradient_bound"].value))
     convex = constants.strong_convexity
     start = initial_state(run.model, run.topology.n, config, run.rng).params
-    return rounding_of_training(
+    return training_rounding_bound(
         model=run.model,
         dtype=run.state.params.dtype,
         start_norm=float(start.double().norm(dim=1).max()),
@@ -340,7 +343,7 @@ def release_noised_models(
     rewind: int,
 ) -> tuple[PeerState, Certificate]:
     """Spend budget, add noise to every peer's model and certify the joint release."""
-    bound = network_bound(method, run, request, rewind)
+    bound = a_priori_sensitivity_bound(method, run, request, rewind)
     assumptions = [*bound.assumptions]
     noise_std = method.noise_std
     if noise_std is None:
@@ -363,7 +366,7 @@ def release_noised_models(
         rng=rng,
         group_size=size,
         scope="joint",
-        status=status_of(assumptions, adaptive=request.adaptive),
+        status=status_from_assumptions(assumptions, adaptive=request.adaptive),
         assumptions=tuple(a.name for a in assumptions),
     )
     run.ledger.commit(request.request_id)

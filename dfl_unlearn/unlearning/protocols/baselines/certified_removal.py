@@ -26,7 +26,11 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import Certificate, certify, status_of
+from dfl_unlearn.accounting.certificate import (
+    Certificate,
+    certify,
+    status_from_assumptions,
+)
 from dfl_unlearn.accounting.evidence import Evidence
 from dfl_unlearn.accounting.noise.release import GaussianRelease, keyed_noise
 from dfl_unlearn.data.forget import ForgetRequest
@@ -41,7 +45,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.curvature.newton import NewtonPath, newton_minimize
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
@@ -152,7 +156,7 @@ class CertifiedRemoval(HiddenGradient):
             owner=owners_of(request),
             observers=observers_of(run, request),
             rng=rng,
-            status=status_of(assumptions, adaptive=request.adaptive),
+            status=status_from_assumptions(assumptions, adaptive=request.adaptive),
             assumptions=tuple(each.name for each in assumptions),
         )
         assert torch.equal(told, tilted.noise - left)

@@ -106,7 +106,7 @@ class DpGossipBaseline:
             request=request,
             protocol=self,
             state=run.state,
-            certificate=claims.group_certificate(run, request, self.delta),
+            certificate=claims.group_privacy_certificate(run, request, self.delta),
             cost=Cost(),
             ledger=run.ledger,
             messages=run.transport().log,

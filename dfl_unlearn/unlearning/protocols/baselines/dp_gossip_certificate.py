@@ -55,7 +55,7 @@ def finite_epsilon(
     return epsilon
 
 
-def group_certificate(
+def group_privacy_certificate(
     run: TrainedRun, request: ForgetRequest, delta: float
 ) -> Certificate:
     """Return the certificate for leaving the models unchanged."""
@@ -81,7 +81,7 @@ def group_certificate(
         noise_std=trainer.noise_multiplier * trainer.clip_norm,
         accountant="rdp",
         assumptions=[
-            *private_assumptions(trainer, rounds),
+            *dp_training_assumptions(trainer, rounds),
             _group_size_assumption(sizes),
             *run.conditions(request, steps=False),
         ],
@@ -152,7 +152,7 @@ def training_mechanisms(run: TrainedRun) -> list[SampledGaussianMechanism]:
     return found
 
 
-def private_assumptions(trainer: DpGossip, rounds: int) -> list[Assumption]:
+def dp_training_assumptions(trainer: DpGossip, rounds: int) -> list[Assumption]:
     """Return the assumptions that private training enforces."""
     return [
         Assumption(

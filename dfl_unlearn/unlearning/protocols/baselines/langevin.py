@@ -21,7 +21,7 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.limits import MAX_ROUNDS
-from dfl_unlearn.accounting.bounds.langevin import langevin_shift
+from dfl_unlearn.accounting.bounds.langevin import last_iterate_sensitivity
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
@@ -46,9 +46,9 @@ from dfl_unlearn.unlearning.contracts import (
 )
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip_certificate import (
     check_group_privacy_applies,
+    dp_training_assumptions,
     forget_counts_by_owner,
     group_rdp_curve,
-    private_assumptions,
 )
 
 _LEAST_EPSILON = 1e-6  # 0 would be mistaken for exact retraining
@@ -148,12 +148,12 @@ class LangevinBound:
         """Return the constants of a private run; raise if it may not contract."""
         trainer, local = run.config.trainer, run.config.local
         assert isinstance(trainer, DpGossip)
-        _check_rounds(run, trainer)
+        _check_identical_noisy_rounds(run, trainer)
         smoothness, rate = _smoothness(run, trainer), local.learning_rate
         decay = run.model.l2 + local.weight_decay
         largest = 2 / (float(smoothness.value) + local.weight_decay + decay)
         if rate > largest:
-            raise _contraction_error(
+            raise _not_contractive_error(
                 f"learning_rate={rate:g}",
                 f"a learning rate of at most {0.999 * largest:.4g}",
             )
@@ -166,7 +166,7 @@ class LangevinBound:
             smoothness=smoothness,
             contraction=contraction,
             noise_std=least * trainer.noise_multiplier,
-            contracted=langevin_shift(
+            contracted=last_iterate_sensitivity(
                 contraction=contraction, push=push, trained=trained, further=rounds
             ),
             composed=least * math.hypot(*gone.values()) * trained**0.5 * (1 + 1e-12),
@@ -234,7 +234,7 @@ def _certificate(
         noise_std=bound.noise_std,
         accountant="exact_gaussian",
         assumptions=[
-            *private_assumptions(trainer, run.state.round + rounds),
+            *dp_training_assumptions(trainer, run.state.round + rounds),
             bound.smoothness,
             Assumption(
                 name="contraction of a round (c)",
@@ -274,7 +274,7 @@ def _certificate(
     )
 
 
-def _check_rounds(run: TrainedRun, trainer: DpGossip) -> None:
+def _check_identical_noisy_rounds(run: TrainedRun, trainer: DpGossip) -> None:
     """Require that every round applies the same map, with noise at every peer."""
     config, weights = run.config, run.topology.weights
     if not run.keyed:
@@ -305,7 +305,7 @@ def _check_rounds(run: TrainedRun, trainer: DpGossip) -> None:
         (bool(other), other, "dp-gossip alone"),
     ):
         if wrong:
-            raise _contraction_error(got, needed)
+            raise _not_contractive_error(got, needed)
 
 
 def _smoothness(run: TrainedRun, trainer: DpGossip) -> Assumption:
@@ -316,20 +316,20 @@ def _smoothness(run: TrainedRun, trainer: DpGossip) -> Assumption:
     if model.jacobian_bound is not None:
         radius = model.jacobian_bound
     elif not public:
-        raise _contraction_error(
+        raise _not_contractive_error(
             "inputs without a public norm bound", "norm_bound for the data"
         )
     found = model.constants(radius, trainer.clip_norm).get("smoothness")
     if found is None:
         needed = float(model.constants(radius)["gradient_bound"].value)
-        raise _contraction_error(
+        raise _not_contractive_error(
             f"clip_norm={trainer.clip_norm:g}, which can clip softmax gradients",
             f"a clip_norm of at least {1.001 * needed:.4g}",
         )
     return found
 
 
-def _contraction_error(got: str, needed: str) -> SensitivityUnprovenError:
+def _not_contractive_error(got: str, needed: str) -> SensitivityUnprovenError:
     return SensitivityUnprovenError(
         f"run: must be proven to contract for Langevin rounds, got one with "
         f"{got}; train with {needed}, or use dp-gossip with rounds=0"

@@ -16,14 +16,18 @@ from torch import Tensor
 
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rounds.gossip import as_csr, mix
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork, peer_scale
+from dfl_unlearn.engine.rounds.local_training import (
+    LocalData,
+    LocalWork,
+    peer_objective_weights,
+)
 from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
 from dfl_unlearn.engine.run import TrainedRun, continuation_config
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     Gap,
-    theory_gaps,
+    deviations_from_dsgd,
     theory_violation,
 )
 from dfl_unlearn.errors import UnsupportedRequestError
@@ -79,7 +83,7 @@ def peer_weight_ratios(before: TrainedRun, after: TrainedRun) -> Tensor:
     The ratio is 0 for a peer without samples, whose weight goes to the others.
     """
     old, new = (
-        peer_scale(run.data, run.config.peer_weighting, run.schedule)
+        peer_objective_weights(run.data, run.config.peer_weighting, run.schedule)
         for run in (before, after)
     )
     return torch.from_numpy(new / np.where(old > 0, old, 1.0))[:, None]
@@ -87,7 +91,7 @@ def peer_weight_ratios(before: TrainedRun, after: TrainedRun) -> Tensor:
 
 def check_config_replayable(config: SimulationConfig, name: str) -> None:
     """Apply the part of ``check_updates_replayable`` that needs only the config."""
-    for gap, why in theory_gaps(config).items():
+    for gap, why in deviations_from_dsgd(config).items():
         if gap not in _HARMLESS:
             raise UnsupportedRequestError(
                 f"training: must be d-sgd for {name}, which replays its updates, got "

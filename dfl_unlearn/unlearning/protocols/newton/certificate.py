@@ -26,7 +26,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import exposure_of
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
 from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
 from dfl_unlearn.unlearning.protocols.newton.variant import Correction, NewtonVariant
-from dfl_unlearn.unlearning.requests.participants import fault_notes
+from dfl_unlearn.unlearning.requests.participants_under_churn import fault_notes
 
 
 def check_distance_within_cap(
@@ -39,7 +39,7 @@ def check_distance_within_cap(
     ``none``: there is no bound or, with ``assume_stationary``, it exceeds the cap.
     Nothing has been spent or released yet.
     """
-    protocol, rounding = variant.protocol, variant.rounding(run, correction)
+    protocol, rounding = variant.protocol, variant.rounding_error_bound(run, correction)
     slack = ROUNDING_SHARE * protocol.residual_cap
     near = correction.distance <= protocol.residual_cap
     if near and rounding <= slack:
@@ -87,7 +87,7 @@ def list_assumptions(
                 source="measured",
                 note=variant.distance_note(request),
             ),
-            rounding_assumption(variant.rounding(run, correction)),
+            rounding_assumption(variant.rounding_error_bound(run, correction)),
         ]
     else:
         above = correction.distance < math.inf
@@ -159,7 +159,9 @@ def build_certificate(
         accountant="exact_gaussian" if curve is None else "rdp",
         curve=curve,
         assumptions=assumptions,
-        observers=variant.covered(run, request) if protocol.views else ("public",),
+        observers=variant.observers_covered(run, request)
+        if protocol.views
+        else ("public",),
         exposure=(
             *exposure_of(run, request),
             *variant.exposure(),

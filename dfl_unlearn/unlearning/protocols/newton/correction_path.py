@@ -25,7 +25,10 @@ from dfl_unlearn.models.curvature.lbfgs import quasi_newton_minimize
 from dfl_unlearn.models.curvature.linear_solvers import lissa
 from dfl_unlearn.models.curvature.natural_gradient import refit
 from dfl_unlearn.models.curvature.newton import descend, newton_minimize, newton_step
-from dfl_unlearn.models.curvature.operators import DiagonalFisher, Objective
+from dfl_unlearn.models.curvature.objective_and_operators import (
+    DiagonalFisher,
+    Objective,
+)
 from dfl_unlearn.models.curvature.smoothness import (
     largest_eigenvalue,
     proven_smoothness,
@@ -329,7 +332,9 @@ class _NewtonStepper:
             move = self._cg_step(self._local_objective(), theta, gradient)
             self.solver_iterations = len(self.solver_residuals)
             root = np.array([self._request.requester])
-            self._transport.work(np.array([float(self._take_unlogged_work())]), root)
+            self._transport.work(
+                np.array([float(self._pop_unlogged_gradient_count())]), root
+            )
             return move
         if how == "lissa":
             return self._lissa(theta, gradient, step)
@@ -361,7 +366,7 @@ class _NewtonStepper:
             )
         kinds = {"kfac": "kronecker factors", "block": "fisher blocks"}
         self.sample_gradients += blocks.rows
-        self._log_all_reduce(kinds.get(how, "fisher matrix"), blocks.floats)
+        self._log_all_reduce(kinds.get(how, "fisher matrix"), blocks.num_floats)
         return -blocks.solve(gradient)
 
     def _cg_step(self, objective: Objective, theta: Tensor, gradient: Tensor) -> Tensor:
@@ -376,7 +381,7 @@ class _NewtonStepper:
         )
         self.solver_residuals += residuals
         self.hvps += len(residuals) * objective.rows
-        if objective._linear is not None:  # the preconditioner's pass
+        if objective._only_linear_layer is not None:  # the preconditioner's pass
             self.sample_gradients += objective.rows
             if objective is self._kept:
                 self._log_all_reduce("curvature diagonal", len(gradient))
@@ -433,7 +438,7 @@ class _NewtonStepper:
         self._log_curvature_products(solution.iterations)
         return -solution.x
 
-    def _take_unlogged_work(self) -> int:
+    def _pop_unlogged_gradient_count(self) -> int:
         """Return the gradient count not yet logged on the simulated clock."""
         spent = self.sample_gradients + 2 * self.hvps
         rest, self._placed = spent - self._placed, spent
@@ -446,6 +451,6 @@ class _NewtonStepper:
     def _log_all_reduce(self, kind: str, floats: int) -> None:
         """Log an all-reduce of ``floats`` numbers and the work before it."""
         self._transport.work(
-            split_work_over_peers(self._take_unlogged_work(), self._data)
+            split_work_over_peers(self._pop_unlogged_gradient_count(), self._data)
         )
         self._transport.all_reduce(kind, FLOAT_BYTES * floats, self._request.requester)

@@ -74,7 +74,7 @@ def why_no_bound(run: TrainedRun) -> str:
     return ""
 
 
-def no_bound(why: str) -> PriorBound:
+def infinite_bound(why: str) -> PriorBound:
     """Return an infinite bound whose sentence gives the reason."""
     return PriorBound(
         gradient=math.inf,
@@ -90,7 +90,7 @@ def bound_after_step(
 ) -> PriorBound:
     """Return the bound after one Newton step from the mean model ``theta``."""
     if why := why_no_bound(run):
-        return no_bound(why)
+        return infinite_bound(why)
     model = run.model
     constants, origin = _model_constants(run)
     change = float(constants["hessian_lipschitz"].value)
@@ -118,7 +118,7 @@ def bound_after_step(
     )
 
 
-def bound_without_messages(
+def requester_only_bound(
     protocol: NewtonFields, run: TrainedRun, request: ForgetRequest, theta: Tensor
 ) -> PriorBound:
     """Return the bound of a requester that corrects ``theta`` alone."""

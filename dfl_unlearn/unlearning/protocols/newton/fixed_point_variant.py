@@ -13,7 +13,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.fixed_point import (
     FixedPointEquation,
@@ -25,7 +25,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 )
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
-    no_bound,
+    infinite_bound,
     why_no_bound,
 )
 from dfl_unlearn.unlearning.protocols.newton.noise import (
@@ -95,13 +95,13 @@ class FixedPointVariant(NewtonVariant):
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return an infinite bound, with the reason."""
         why = "for the stack (training records no residual of it)"
-        return no_bound(why_no_bound(run) or why)
+        return infinite_bound(why_no_bound(run) or why)
 
-    def capped_norm(self, rows: Tensor) -> float:
+    def norm_for_residual_cap(self, rows: Tensor) -> float:
         """Return the Frobenius norm."""
         return float(rows.norm(dim=1).norm())
 
-    def noise(
+    def planned_releases(
         self, run: TrainedRun, correction: Correction | None = None
     ) -> ReleasePlan:
         """Return one release of N P numbers."""

@@ -11,7 +11,7 @@ from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     InvalidPrivacyParameterError,
 )
-from dfl_unlearn.unlearning.certificates.influence_weights import InfluenceWeights
+from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
 Target = Literal["consensus", "dsgd_fixed_point"]

@@ -15,12 +15,12 @@ from torch import Tensor
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
-from dfl_unlearn.engine.messages.transport import Transport, broadcast_multiples
+from dfl_unlearn.engine.messages.transport import Transport, multiples_after_broadcast
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.influence_weights import (
+from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
     correction_weights,
 )
@@ -47,7 +47,7 @@ class _LocalModelsVariant(MeanModelVariant):
     distance_includes = "; this includes the disagreement between the peers' models"
 
     @property
-    def recovers_within_claim(self) -> bool:
+    def recovery_keeps_guarantee(self) -> bool:
         """False if recovery would mix models that are only covered individually."""
         return not (self.protocol.scope == "release" and self.protocol.recovery_rounds)
 
@@ -64,7 +64,7 @@ class _LocalModelsVariant(MeanModelVariant):
 
     def can_be_certified(self) -> bool:
         """Return whether the hyperparameters allow a certificate."""
-        return self.recovers_within_claim
+        return self.recovery_keeps_guarantee
 
     def aligned_models(self, run: TrainedRun, transport: Transport) -> Tensor:
         """Return the models after the gossip rounds that ``align_to`` requires."""
@@ -88,7 +88,7 @@ class _LocalModelsVariant(MeanModelVariant):
         """Return the multiple of the correction that each peer adds, ``(N,)``."""
         protocol, start = self.protocol, self.starting_models(run).mean(0)
         how = protocol.influence_weights
-        held = broadcast_multiples(
+        held = multiples_after_broadcast(
             run.topology, request.requester, protocol.dissemination
         )
         return correction_weights(how, run, request, kept, start, rng) * held
@@ -117,7 +117,7 @@ class _LocalModelsVariant(MeanModelVariant):
         rows = mean.models + torch.from_numpy(weights)[:, None] * mean.move
         distance = mean.distance
         if self.measures(run):
-            distance += self.capped_norm(rows - mean.rows)
+            distance += self.norm_for_residual_cap(rows - mean.rows)
             transport.all_reduce("largest distance", FLOAT_BYTES, request.requester)
         return replace(
             mean,
@@ -128,7 +128,7 @@ class _LocalModelsVariant(MeanModelVariant):
             hvps=mean.hvps + products,
         )
 
-    def number_bytes(self, run: TrainedRun) -> int:
+    def bytes_per_number(self, run: TrainedRun) -> int:
         """Return 8: a correction is sent in float64."""
         return FLOAT_BYTES
 
@@ -141,7 +141,7 @@ class _LocalModelsVariant(MeanModelVariant):
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Add a violated assumption if recovery rounds void the guarantee."""
-        if self.recovers_within_claim:
+        if self.recovery_keeps_guarantee:
             return []
         return [
             Assumption(
@@ -231,7 +231,7 @@ class IndependentNoiseVariant(_LocalModelsVariant):
     held = "its part of the correction"
     also_exposed = "; the correction sent to every peer is not noised either"
 
-    def noise(
+    def planned_releases(
         self, run: TrainedRun, correction: Correction | None = None
     ) -> ReleasePlan:
         """Return one release per peer; the joint observer sees them all."""

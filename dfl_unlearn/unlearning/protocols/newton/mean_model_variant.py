@@ -38,18 +38,21 @@ from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.block_fisher import (
-    check_blocks,
+    check_block_sizes,
     layer_blocks,
     single_block,
 )
-from dfl_unlearn.models.curvature.kfac import check_kfac
-from dfl_unlearn.models.curvature.operators import Objective, check_labels
+from dfl_unlearn.models.curvature.kfac import require_kfac_layers
+from dfl_unlearn.models.curvature.objective_and_operators import (
+    Objective,
+    check_labels_can_be_sampled,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.protocols.newton.correction_path import correct_mean_model
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
     bound_after_step,
-    no_bound,
+    infinite_bound,
 )
 from dfl_unlearn.unlearning.protocols.newton.variant import (
     FLOAT_BYTES,
@@ -78,12 +81,12 @@ class MeanModelVariant(NewtonVariant):
         """Reject a model or request for which the curvature is not defined."""
         how, model = self.protocol.curvature, run.model
         if how == "kfac":
-            check_kfac(model)
+            require_kfac_layers(model)
         elif how == "block":
-            check_labels(model, "model")
-            check_blocks(layer_blocks(model))
+            check_labels_can_be_sampled(model, "model")
+            check_block_sizes(layer_blocks(model))
         elif how == "full_empirical_fisher":
-            check_blocks(single_block(model))
+            check_block_sizes(single_block(model))
         elif (
             how == "local" and not run.data.without(request).retained[request.requester]
         ):
@@ -269,7 +272,7 @@ class FromZeroVariant(MeanModelVariant):
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return an infinite bound, with the reason."""
-        return no_bound("for steps that start from zero")
+        return infinite_bound("for steps that start from zero")
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Add the assumption that messages before the release reveal nothing."""

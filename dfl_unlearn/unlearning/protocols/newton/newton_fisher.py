@@ -104,7 +104,7 @@ class NewtonFisher(NewtonFields):
         influence_weights: Multiple of the mean model's correction that each peer
             applies if peers keep their local models: ``resolvent``, ``uniform``,
             ``empirical`` or ``exact``; see
-            ``unlearning.certificates.influence_weights``.
+            ``unlearning.certificates.correction_weights``.
         calibration: Noise calibration. ``analytic`` gives the least sufficient noise;
             ``rdp`` uses Rényi DP and adds more; ``classic`` is the textbook formula,
             only for epsilon below 1; ``oracle_residual`` scales by the measured bound
@@ -225,7 +225,7 @@ class NewtonFisher(NewtonFields):
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity to which the noise will be calibrated."""
-        return self._variant.noise(run).sensitivity
+        return self._variant.planned_releases(run).sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Correct the models, add noise and overwrite every peer's model.

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.mechanisms import Mechanism
 from dfl_unlearn.accounting.noise.release import GaussianRelease
-from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
+from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 
 _SAFE = 1 + 1e-9  # margin on secure noise, since sums of RDP curves round up
@@ -59,7 +59,7 @@ class ReleasePlan:
         """RDP curve of the observed releases; None unless the noise is secure."""
         if self.release.grid is None:
             return None
-        return self.seen * curve_of(self.mechanism)
+        return self.seen * rdp_curve_of(self.mechanism)
 
 
 def calibrate(

@@ -9,12 +9,12 @@ from functools import partial
 import numpy as np
 from torch import Tensor
 
-from dfl_unlearn.accounting.certificate import status_of
+from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import broadcast_multiples
+from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.interface import optional_method
@@ -23,13 +23,13 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.adaptive_requests import is_uncovered_adaptive
 from dfl_unlearn.unlearning.certificates.fixed_point import check_is_dsgd
 from dfl_unlearn.unlearning.certificates.noise_modes import (
     check_noise_not_mixed,
-    grid_assumptions,
+    secure_noise_assumptions,
 )
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
@@ -57,11 +57,11 @@ from dfl_unlearn.unlearning.requests.dissemination import (
     check_resumable,
     run_recovery_rounds,
 )
-from dfl_unlearn.unlearning.requests.participants import (
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
     membership_assumptions,
+    run_over_present_peers,
     status_at_end,
     status_at_release,
-    with_present_peers,
 )
 
 _DROWNING = 0.5  # ratio of the noise norm to the norm of the released models
@@ -70,7 +70,7 @@ _DROWNING = 0.5  # ratio of the noise norm to the norm of the released models
 def check_training(protocol: NewtonFields, config: SimulationConfig) -> None:
     """Reject hyperparameters that the training configuration cannot support."""
     if config.faults.unreliable:
-        _check_faults(protocol, config)
+        _check_fault_tolerance(protocol, config)
     if protocol.recovery_rounds:
         check_resumable(config, "recovery_rounds above 0")
     if protocol.stacked:
@@ -97,9 +97,9 @@ def check_run(variant: NewtonVariant, run: TrainedRun, request: ForgetRequest) -
             f"{run.data.name!r}; make them with data.features.frozen_features or "
             "random_features"
         )
-    broadcast_multiples(run.topology, request.requester, protocol.dissemination)
+    multiples_after_broadcast(run.topology, request.requester, protocol.dissemination)
     variant.check(run, request)
-    plan = variant.noise(run)
+    plan = variant.planned_releases(run)
     check_budget(run, request, [plan.mechanism] * plan.count, protocol.scope)
 
 
@@ -118,16 +118,18 @@ def unlearn(
         return data, kept, variant.correct(run, kept, request, rng, transport)
 
     with _redact_solver_errors(protocol, run):
-        run, (data, kept, correction) = with_present_peers(
+        run, (data, kept, correction) = run_over_present_peers(
             run, request, transport, correct
         )
     bound = check_distance_within_cap(variant, run, correction)
     prior = variant.prior_bound(run, request)
     assumptions = list_assumptions(variant, run, request, correction, bound)
-    plan = variant.noise(run, correction)
-    assumptions += grid_assumptions(plan.release, plan.coordinates, of="the release")
+    plan = variant.planned_releases(run, correction)
+    assumptions += secure_noise_assumptions(
+        plan.release, plan.coordinates, of="the release"
+    )
     assumptions += membership_assumptions(run, transport)
-    status = status_of(
+    status = status_from_assumptions(
         assumptions, adaptive=is_uncovered_adaptive(request, assumptions)
     )
     release = partial(
@@ -190,7 +192,7 @@ def unlearn(
     )
 
 
-def _check_faults(protocol: NewtonFields, config: SimulationConfig) -> None:
+def _check_fault_tolerance(protocol: NewtonFields, config: SimulationConfig) -> None:
     """Reject hyperparameters that require every peer to be available."""
     own_mass = optional_method(config.trainer, "network") is not None
     pushed = config.faults.weight_policy == "push_sum" and not own_mass

@@ -55,12 +55,12 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
 )
 from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
-    bound_without_messages,
+    requester_only_bound,
 )
 from dfl_unlearn.unlearning.protocols.newton.variant import (
     Correction,
@@ -96,7 +96,7 @@ class RequesterAloneVariant(NewtonVariant):
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return the bound left by half of the removed gradient."""
         theta = self.starting_models(run).mean(0)
-        return bound_without_messages(self.protocol, run, request, theta)
+        return requester_only_bound(self.protocol, run, request, theta)
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Describe how the bound on the distance was measured."""

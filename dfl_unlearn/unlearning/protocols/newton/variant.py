@@ -11,11 +11,11 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport, broadcast_multiples
+from dfl_unlearn.engine.messages.transport import Transport, multiples_after_broadcast
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError, UnsupportedRequestError
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING_SHARE
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
@@ -143,13 +143,13 @@ class NewtonVariant(ABC):
         """Return whether the correction has a finite bound on its distance."""
         return run.model.convex and run.model.l2 > 0
 
-    def capped_norm(self, rows: Tensor) -> float:
+    def norm_for_residual_cap(self, rows: Tensor) -> float:
         """Return the norm of ``(N, P)`` models that ``residual_cap`` bounds."""
         return float(rows.norm(dim=1).max())
 
     # The noise.
 
-    def noise(
+    def planned_releases(
         self, run: TrainedRun, correction: Correction | None = None
     ) -> ReleasePlan:
         """Return the releases; their cost is known without the correction."""
@@ -159,13 +159,13 @@ class NewtonVariant(ABC):
     def shift(self, run: TrainedRun, correction: Correction | None) -> float:
         """Return the sensitivity: the public cap, except for ``oracle_residual``."""
         if correction is not None and self.protocol.calibration == "oracle_residual":
-            return correction.distance + self.rounding(run, correction)
+            return correction.distance + self.rounding_error_bound(run, correction)
         return self.protocol.residual_cap * (1 + ROUNDING_SHARE)
 
-    def rounding(self, run: TrainedRun, correction: Correction) -> float:
+    def rounding_error_bound(self, run: TrainedRun, correction: Correction) -> float:
         """Return how far rounding to the run's dtype may move the corrected models."""
         ulp = torch.finfo(run.state.params.dtype).eps
-        return 2 * ulp * self.capped_norm(correction.rows)
+        return 2 * ulp * self.norm_for_residual_cap(correction.rows)
 
     def noised(
         self,
@@ -175,7 +175,7 @@ class NewtonVariant(ABC):
         release: Release,
     ) -> Tensor:
         """Return every peer's model with its noise, ``(N, P)`` float64."""
-        held = broadcast_multiples(
+        held = multiples_after_broadcast(
             run.topology, request.requester, self.protocol.dissemination
         )
         return torch.from_numpy(held)[:, None] * release(correction.rows[0])
@@ -191,14 +191,14 @@ class NewtonVariant(ABC):
         transport.broadcast(
             request.requester,
             self.sent,
-            run.model.size * self.number_bytes(run),
+            run.model.size * self.bytes_per_number(run),
             self.protocol.dissemination,
             run.rng.numpy(
                 "walk", who=request.requester, request=request.request_id, draw=1
             ),
         )
 
-    def number_bytes(self, run: TrainedRun) -> int:
+    def bytes_per_number(self, run: TrainedRun) -> int:
         """Return the bytes per transmitted number."""
         return run.state.params.element_size()
 
@@ -212,7 +212,9 @@ class NewtonVariant(ABC):
     def exposure(self) -> tuple[str, ...]:
         """List the correction's messages that the guarantee does not cover."""
 
-    def covered(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    def observers_covered(
+        self, run: TrainedRun, request: ForgetRequest
+    ) -> tuple[str, ...]:
         """Return the observers covered by a guarantee on all messages."""
         return covered_observers(run, request)
 

@@ -37,13 +37,13 @@ def unlearn_exactly(
             sums_bytes=cost.sums_bytes(sums.per_class),
         ):
             counts = {requester: sum(counts.values())}
-        amounts = {peer: count * cost.per_sample for peer, count in counts.items()}
-        gradients = routing.log_work(transport, amounts)
+        amounts = {peer: count * cost.cost_per_sample for peer, count in counts.items()}
+        gradients = routing.log_gradient_counts(transport, amounts)
     theta = solve_ridge(sums, data.without(request), run.model.l2)
     theta = theta.to(run.state.params.dtype)
-    gradients += routing.log_work(transport, {requester: cost.solve})
+    gradients += routing.log_gradient_counts(transport, {requester: cost.solve})
     reduced = Statistics(shared={"gram": sums.gram, "cross": sums.cross})
-    reduced = routing.assign_holder(transport, reduced, request)
+    reduced = routing.assign_statistics_holder(transport, reduced, request)
     transport.broadcast(requester, "model", theta.nbytes, "tree")
     transport.correct()
     outcome = Outcome(

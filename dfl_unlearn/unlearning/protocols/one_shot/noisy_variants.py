@@ -18,18 +18,24 @@ from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.rounds.objective import objective_sample_weights
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.training.curvature_statistics import Statistics, label_draws
+from dfl_unlearn.engine.training.curvature_statistics import (
+    Statistics,
+    label_sampling_uniforms,
+)
 from dfl_unlearn.errors import ResidualExceedsCapError
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.stored import hessian
 from dfl_unlearn.models.curvature.stored.kronecker_factors import (
-    corrected_layers,
     factor_sums,
     fisher_step,
+    linear_and_conv_layers,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.protocols.newton.correction_path import correct_mean_model
-from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound, no_bound
+from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
+    PriorBound,
+    infinite_bound,
+)
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.variant import (
     FLOAT_BYTES,
@@ -76,7 +82,9 @@ class StoredStatisticsVariant(NewtonVariant):
         """Reduce the statistics and take the step."""
         routing.fetch_statistics(transport, self.statistics, request.requester)
         correction = self.step(run, kept, request, transport)
-        self.statistics = routing.assign_holder(transport, self.statistics, request)
+        self.statistics = routing.assign_statistics_holder(
+            transport, self.statistics, request
+        )
         return correction
 
     @abstractmethod
@@ -91,9 +99,11 @@ class StoredStatisticsVariant(NewtonVariant):
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return an infinite bound, with the reason."""
-        return no_bound("for a step from stored statistics")
+        return infinite_bound("for a step from stored statistics")
 
-    def covered(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    def observers_covered(
+        self, run: TrainedRun, request: ForgetRequest
+    ) -> tuple[str, ...]:
         """Return only the public: every peer received the statistics."""
         return ("public",)
 
@@ -136,7 +146,9 @@ class StoredHessianVariant(StoredStatisticsVariant):
             shared["maxima"],
             rounding=float(shared["rounding"]),
         )
-        gradients += routing.log_work(transport, {requester: hessian.step_work(model)})
+        gradients += routing.log_gradient_counts(
+            transport, {requester: hessian.newton_step_cost(model)}
+        )
         self._bound = found.distance
         correction = replace(
             _correction(run, start, found.move, gradients),
@@ -217,8 +229,11 @@ class StoredHessianVariant(StoredStatisticsVariant):
         self.statistics = Statistics(
             shared={**shared, "sums": total, "rounding": rounding}, own=own
         )
-        counts, each = routing.forget_counts(run, request), hessian.sample_work(model)
-        gradients = routing.log_work(
+        counts, each = (
+            routing.forget_counts(run, request),
+            hessian.hessian_cost_per_sample(model),
+        )
+        gradients = routing.log_gradient_counts(
             transport, {i: m * each for i, m in counts.items()}
         )
         routing.gather_at_requester(
@@ -286,7 +301,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         forget = replace(kept, weights=np.where(forgotten, weights, 0.0))
         left = torch.from_numpy(np.where(forgotten, 0.0, weights))
         point = shared["point"].to(config.torch_dtype)
-        part = factor_sums(forget, point, label_draws(run))
+        part = factor_sums(forget, point, label_sampling_uniforms(run))
         retained = replace(part, sums=shared["sums"] - part.sums)
         start = (
             run.state.mean()
@@ -301,7 +316,9 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         self.statistics = Statistics(
             shared={**shared, "sums": retained.sums, "weights": left}
         )
-        gradients = routing.log_work(transport, {requester: part.work + spent})
+        gradients = routing.log_gradient_counts(
+            transport, {requester: part.work + spent}
+        )
         return _correction(run, start, move, gradients)
 
     def distance_note(self, request: ForgetRequest) -> str:
@@ -322,7 +339,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
 
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """Report how many parameters the step leaves unchanged."""
-        layers = corrected_layers(run.model)
+        layers = linear_and_conv_layers(run.model)
         parts = (s for layer in layers for s in (layer.weight, layer.bias) if s)
         if others := run.model.size - sum(segment.size for segment in parts):
             return (

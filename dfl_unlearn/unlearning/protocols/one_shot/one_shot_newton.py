@@ -84,7 +84,7 @@ class OneShotNewton:
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         validate.one_of(("joint", "view_joint"), scope=self.scope)
-        self._release(1.0)
+        self._as_newton_fisher(1.0)
 
     @property
     def noised_only(self) -> bool:
@@ -104,7 +104,7 @@ class OneShotNewton:
         ):
             # The minimizer's norm, and so the noise it tolerates, scales this way.
             cap = min(_CAP_AT_UNIT_L2 / math.sqrt(model.l2), _LARGEST_CAP)
-        return self._release(cap)
+        return self._as_newton_fisher(cap)
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a model without statistics, or one that the scope cannot cover."""
@@ -120,7 +120,7 @@ class OneShotNewton:
         self.check_model(run.model, run.data.num_classes)
         statistics = stored.Statistics.of(run)
         if statistics is None:
-            stored.check_statistics(run.model, run.data, run.config)
+            stored.check_statistics_storable(run.model, run.data, run.config)
             statistics = stored.Statistics(shared={})
         for applies, got in (
             (len(request.peers) > 1, "several owners"),
@@ -143,7 +143,7 @@ class OneShotNewton:
         if stored.statistics_kind(run.model) == "ridge":
             return 0.0
         variant = self._variant(run, request, stored.Statistics(shared={}))
-        return variant.noise(run).sensitivity
+        return variant.planned_releases(run).sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Correct the model at the requester and broadcast it.
@@ -176,7 +176,9 @@ class OneShotNewton:
         return replace(
             outcome,
             protocol=self,
-            personal=reduced.as_personal(outcome.state, retained, request.requester),
+            personal=reduced.to_personal_state(
+                outcome.state, retained, request.requester
+            ),
             preparation=None if cost is None else Cost(**cost),
         )
 
@@ -187,7 +189,7 @@ class OneShotNewton:
         kind = StoredHessianVariant if convex else StoredFactorsVariant
         return kind(self.release(run.model), run, request, statistics)
 
-    def _release(self, default_cap: float) -> NewtonFisher:
+    def _as_newton_fisher(self, default_cap: float) -> NewtonFisher:
         return NewtonFisher(
             epsilon=self.epsilon,
             delta=self.delta,

@@ -70,7 +70,7 @@ def gather_at_requester(
     return summed
 
 
-def log_work(transport: Transport, amounts: Mapping[int, float]) -> int:
+def log_gradient_counts(transport: Transport, amounts: Mapping[int, float]) -> int:
     """Log per-sample gradients by peer, and return their sum."""
     transport.work(
         np.array([*amounts.values()], dtype=np.float64), np.array([*amounts])
@@ -78,7 +78,7 @@ def log_work(transport: Transport, amounts: Mapping[int, float]) -> int:
     return round(sum(amounts.values()))
 
 
-def assign_holder(
+def assign_statistics_holder(
     transport: Transport, reduced: Statistics, request: ForgetRequest
 ) -> Statistics:
     """Store reduced statistics at the requester, or at a neighbour if it leaves."""

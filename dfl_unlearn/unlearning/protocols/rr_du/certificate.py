@@ -41,16 +41,16 @@ from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.accounting.rdp import (
     DEFAULT_ORDERS,
     RdpCurve,
-    curve_of,
+    rdp_curve_of,
     rdp_to_epsilon,
 )
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.rounds.local_training import peer_scale
+from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.certificates.noise_modes import (
     NOT_REPEATABLE,
-    grid_assumptions,
+    secure_noise_assumptions,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_budget,
@@ -61,7 +61,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.variants import RrDuVariant, choose_variant
 from dfl_unlearn.unlearning.protocols.rr_du.walk import Route
-from dfl_unlearn.unlearning.requests.participants import fault_notes
+from dfl_unlearn.unlearning.requests.participants_under_churn import fault_notes
 
 _VIEW: Literal["view_joint"] = "view_joint"
 _AFTER_THE_STEP = (
@@ -120,7 +120,7 @@ class Claim:
     ) -> "Claim":
         """Plan a walk's guarantee before anything is spent or sent."""
         kept = run.data.without(request)
-        scale = peer_scale(kept, run.config.peer_weighting)
+        scale = peer_objective_weights(kept, run.config.peer_weighting)
         source = route.source
         stored = int(run.data.retained[source])
         share = int(kept.retained[source]) / stored
@@ -136,8 +136,8 @@ class Claim:
         assumptions = [
             *constants,
             _later_steps_assumption(protocol, route, sensitivity),
-            *grid_assumptions(start, size, of="the start"),
-            *grid_assumptions(visit, size, of="visits"),
+            *secure_noise_assumptions(start, size, of="the start"),
+            *secure_noise_assumptions(visit, size, of="visits"),
         ]
         if protocol.certify == "retrain" and start.noise_std == 0:
             assumptions.append(
@@ -181,17 +181,17 @@ class Claim:
         )
 
     @property
-    def start_noise(self) -> float:
+    def initial_noise_std(self) -> float:
         """Standard deviation s_0 of the initial noise; 0 without noise."""
         return self.start.noise_std
 
     @property
-    def visit_noise(self) -> float:
+    def per_visit_noise_std(self) -> float:
         """Standard deviation sigma of a visit's noise; 0 without noise."""
         return self.visit.noise_std
 
     @property
-    def unnoised(self) -> GaussianRelease | None:
+    def noiseless_visit_release(self) -> GaussianRelease | None:
         """A visit's release if the optimizer sees the forget set without noise."""
         sensitivity = self.visit.sensitivity
         if self.protocol.noise_enters == "step" and sensitivity > 0 and self.visits:
@@ -199,43 +199,45 @@ class Claim:
         return None
 
     @property
-    def charges(self) -> bool:
+    def has_ledger_entries(self) -> bool:
         """Whether the ledger gets any entry."""
-        visits = self.visit_noise > 0 or self.unnoised is not None
-        return self.start_noise > 0 or (visits and self.visits > 0)
+        visits = (
+            self.per_visit_noise_std > 0 or self.noiseless_visit_release is not None
+        )
+        return self.initial_noise_std > 0 or (visits and self.visits > 0)
 
     @property
     def mu(self) -> float:
         """Ratio of sensitivity to noise over all releases; inf without noise."""
         return walk_mu(
-            start_shift=self.start_shift,
+            start_shift=self.initial_sensitivity,
             start_noise=self.start.noise_std,
-            visit_sensitivity=self.visit_shift,
+            visit_sensitivity=self.per_visit_sensitivity,
             visit_noise=self.visit.noise_std,
             visits=self.visits + 1,
         )
 
     @property
-    def start_shift(self) -> float:
+    def initial_sensitivity(self) -> float:
         """Initial sensitivity, including any grid; 0 for scope ``transcript``."""
         if self.scope != _VIEW:
             return 0.0
         return self.start.shift(self.coordinates)
 
     @property
-    def visit_shift(self) -> float:
+    def per_visit_sensitivity(self) -> float:
         """Sensitivity of a visit, including any grid."""
         return self.visit.shift(self.coordinates)
 
     @property
-    def secure(self) -> bool:
+    def uses_secure_noise(self) -> bool:
         """Whether there is noise and it comes from the operating system."""
-        return self.protocol.noise_mode == "secure" and self.charges
+        return self.protocol.noise_mode == "secure" and self.has_ledger_entries
 
     def check_budget(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Raise if the walk would exceed the privacy budget; spends nothing."""
-        if self.unnoised is not None:
-            unbounded = self.unnoised.mechanism(self.coordinates)
+        if self.noiseless_visit_release is not None:
+            unbounded = self.noiseless_visit_release.mechanism(self.coordinates)
             check_budget(run, request, [unbounded], self.scope)
         elif 0 < self.mu < math.inf:
             check_budget(run, request, self._equivalent_mechanisms(), self.scope)
@@ -243,7 +245,7 @@ class Claim:
     def _equivalent_mechanisms(self) -> list[Mechanism]:
         """Return a few mechanisms with the same privacy loss as all releases."""
         scale, grid = 1 / self.mu, 2.0**-20
-        if self.secure:
+        if self.uses_secure_noise:
             return [
                 DiscreteGaussianMechanism(noise_std=scale, grid=grid, sensitivity=1.0)
             ]
@@ -257,12 +259,12 @@ class Claim:
         """Return the certificate once the releases are in the ledger."""
         protocol = self.protocol
         epsilon, curve = self._epsilon_and_curve()
-        shift = self.start_shift
-        together = self.visits > 0 and self.visit_shift > 0
+        shift = self.initial_sensitivity
+        together = self.visits > 0 and self.per_visit_sensitivity > 0
         noise = self.start.noise_std
         hidden = protocol.segment_subsampling is not None and epsilon == self.alone
         if together and not hidden and 0 < self.mu < math.inf:
-            shift = shift or self.visit_shift
+            shift = shift or self.per_visit_sensitivity
             noise = shift / self.mu
         return certify(
             method="rr-du",
@@ -274,7 +276,7 @@ class Claim:
             sensitivity=shift,
             bound="capped" if self.scope == _VIEW else "none",
             noise_std=noise,
-            noise_mode="secure" if self.secure else "simulated",
+            noise_mode="secure" if self.uses_secure_noise else "simulated",
             accountant=(
                 "rdp"
                 if curve is not None
@@ -296,7 +298,7 @@ class Claim:
                     run, self.last, protocol.dissemination, "the model"
                 ),
                 *fault_notes(run),
-                *([NOT_REPEATABLE] if self.secure else []),
+                *([NOT_REPEATABLE] if self.uses_secure_noise else []),
             ),
             adaptive=request.adaptive,
         )
@@ -307,8 +309,8 @@ class Claim:
         rate = self.protocol.segment_subsampling
         if not 0 < self.mu < math.inf:
             return None
-        if self.secure:
-            return self._grid_curve()
+        if self.uses_secure_noise:
+            return self._secure_noise_rdp_curve()
         if rate is None:
             return None
         return RdpCurve(
@@ -328,15 +330,15 @@ class Claim:
             normalize=True,
         )
 
-    def _grid_curve(self) -> RdpCurve:
+    def _secure_noise_rdp_curve(self) -> RdpCurve:
         """Return the composed RDP curve of all releases on grids."""
         total = RdpCurve.zero()
         for release, shift, times in (
-            (self.start, self.start_shift, 1),
-            (self.visit, self.visit_shift, self.visits),
+            (self.start, self.initial_sensitivity, 1),
+            (self.visit, self.per_visit_sensitivity, self.visits),
         ):
             if shift > 0:
-                total += times * curve_of(release.mechanism(self.coordinates))
+                total += times * rdp_curve_of(release.mechanism(self.coordinates))
         return replace(total, description=f"start and {self.visits} visits on grids")
 
     @property
@@ -376,7 +378,7 @@ class Claim:
             "the number of samples at each peer and the indices of the forgotten "
             "ones are treated as public",
         ]
-        size = self.start_noise * math.sqrt(run.model.size)
+        size = self.initial_noise_std * math.sqrt(run.model.size)
         if size > 10:
             notes.append(
                 f"the initial noise has a norm of about {size:.3g}: the walk relearns "
@@ -386,15 +388,15 @@ class Claim:
             )
         if self.protocol.segment_subsampling is not None and self.curve is not None:
             notes.append(
-                f"the initial noise is {self.start_noise:.3g}, that of each of "
-                f"{self.visits} visits {self.visit_noise:.3g}; which visits read the "
-                "forget set stays hidden"
+                f"the initial noise is {self.initial_noise_std:.3g}, that of each of "
+                f"{self.visits} visits {self.per_visit_noise_std:.3g}; which visits "
+                "read the forget set stays hidden"
             )
         elif together:
             notes.append(
                 "the noise shown is that of a single release with the same total "
-                f"privacy loss: the initial noise is {self.start_noise:.3g}, that of "
-                f"each of {self.visits} visits {self.visit_noise:.3g}"
+                f"privacy loss: the initial noise is {self.initial_noise_std:.3g}, "
+                f"that of each of {self.visits} visits {self.per_visit_noise_std:.3g}"
             )
         return tuple(notes)
 

@@ -25,7 +25,7 @@ import numpy as np
 from scipy.sparse import csr_array
 
 from dfl_unlearn.engine.failures.realization import FaultRealization
-from dfl_unlearn.engine.messages.deliveries import PlannedSend, arrival_round
+from dfl_unlearn.engine.messages.delivery_times import PlannedSend, arrival_round
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import shortest_path
 
@@ -157,7 +157,7 @@ class FaultyWalkSampler:
             self._at = len(self._hops) - 1
             visits += counts
         self._ensure_holder_available()
-        self._drop_returned()
+        self._count_stale_tokens()
         return FaultyWalk(
             hops=tuple(self._hops),
             sends=tuple(self._sends),
@@ -199,15 +199,15 @@ class FaultyWalkSampler:
                 while back >= 0 and not self._is_up(self._hops[back].holder):
                     back = self._hops[back].parent
                 if back >= 0:
-                    self._abandon(self._holder)
+                    self._abandon_token(self._holder)
                     self._at = back
                     return True
-                if waited >= self._patience or self._all_left():
+                if waited >= self._patience or self._all_copy_holders_left():
                     return False
             self._clock += 1
         return True
 
-    def _all_left(self) -> bool:
+    def _all_copy_holders_left(self) -> bool:
         """Return whether every peer with a copy to resume from has left."""
         at = self._at
         while at >= 0:
@@ -221,13 +221,13 @@ class FaultyWalkSampler:
         self._clock += 1
         return self._clock - self._hops[-1].round <= self._patience
 
-    def _abandon(self, peer: int) -> None:
+    def _abandon_token(self, peer: int) -> None:
         """Start a new generation; the peer may return with the old token."""
         self._abandoned.append((peer, self._generation, self._clock))
         self._generation += 1
         self._known.accepts(self._request, self._generation)
 
-    def _drop_returned(self) -> None:
+    def _count_stale_tokens(self) -> None:
         """Count the older tokens whose holders came back during the walk."""
         for peer, generation, begin in self._abandoned:
             back = any(self._draws.at(t).up[peer] for t in range(begin, self._clock))
@@ -269,7 +269,7 @@ class FaultyWalkSampler:
             out |= arrived is not None
             if arrived is None:
                 if out:  # a relay has it and may come back with it
-                    self._abandon(i)
+                    self._abandon_token(i)
                 return False
         return True
 
@@ -320,7 +320,7 @@ class FaultyWalkSampler:
             if coming is not None and coming < self._clock:
                 return coming
         if coming is not None:  # in flight but too late: it will be dropped
-            self._abandon(target)
+            self._abandon_token(target)
         return None
 
     @property

@@ -64,7 +64,7 @@ def visit_direction(
     return -keep * retained_gradient - regularizer
 
 
-def mean_update(
+def expected_step_direction(
     alignment: Alignment,
     gradients: Tensor,
     forget_gradient: Tensor,
@@ -120,9 +120,9 @@ def alignment_bias(
 
     .. math:: b = \mathbb{E}[\Delta\theta]/\eta + \nabla F^-
 
-    Arguments are as in ``mean_update``, with uniform holders. Retraining divides by the
-    retained samples under ``local_mean``, which needs ``1 <= forgotten < samples``, and
-    by all samples under ``fixed``.
+    Arguments are as in ``expected_step_direction``, with uniform holders. Retraining
+    divides by the retained samples under ``local_mean``, which needs ``1 <= forgotten <
+    samples``, and by all samples under ``fixed``.
 
     Returns:
         b of an update :math:`-\eta(\nabla F^- - b)`, shape ``(P,)``; zeros for
@@ -132,7 +132,7 @@ def alignment_bias(
     n = _check_gradient_shapes(gradients, forget_gradient, source)
     target = gradients + regularizer
     target[source] = (1.0 - share) * gradients[source] + regularizer
-    drift = mean_update(
+    drift = expected_step_direction(
         alignment,
         gradients,
         forget_gradient,

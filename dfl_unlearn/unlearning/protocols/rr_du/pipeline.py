@@ -4,10 +4,10 @@ import numpy as np
 import torch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.certificate import status_of
+from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import broadcast_multiples
+from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import TopologyError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
@@ -23,15 +23,15 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk import NaturalVisit, Route, dra
 from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
 from dfl_unlearn.unlearning.requests.delivery_progress import request_progress
 from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
-from dfl_unlearn.unlearning.requests.participants import (
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    next_round_with_requester,
     restrict_to_final_members,
-    start_round,
     status_at_end,
     wait_for_requester,
 )
 
 
-def check_network(
+def check_topology_walkable(
     protocol: RrDuFields, topology: Topology, request: ForgetRequest
 ) -> None:
     """Reject a topology that the token cannot walk."""
@@ -39,8 +39,8 @@ def check_network(
     if topology.directed:
         raise TopologyError(
             "rr-du: needs an undirected topology, so that the token can return over "
-            f"every edge, got a directed one ({validate.show(topology.name)}); add "
-            "the reverse of every edge, or leave rr-du out"
+            f"every edge, got a directed one ({validate.safe_repr(topology.name)}); "
+            "add the reverse of every edge, or leave rr-du out"
         )
     if request.peers:
         _natural_visit(protocol, topology, request.requester)
@@ -62,7 +62,7 @@ def _natural_visit(
 
 def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> None:
     """Reject a walk that is unsupported, unprovable or over budget."""
-    check_network(protocol, run.topology, request)
+    check_topology_walkable(protocol, run.topology, request)
     if run.config.faults.unreliable and protocol.dissemination == "gossip_average":
         raise UnsupportedRequestError(
             "dissemination: must be 'tree', 'flood' or 'push' in a network with "
@@ -75,7 +75,7 @@ def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> 
             f"request: must have one owner with alignment='lightweight', got "
             f"{len(request.peers)}; use alignment='exact'"
         )
-    broadcast_multiples(run.topology, request.requester, protocol.dissemination)
+    multiples_after_broadcast(run.topology, request.requester, protocol.dissemination)
     plan_guarantee(protocol, run, request).check_budget(run, request)
 
 
@@ -98,7 +98,7 @@ def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) ->
         rng=run.rng,
         request_id=request.request_id,
         draws=run.faults(),
-        clock=start_round(run, request),
+        clock=next_round_with_requester(run, request),
         max_visits=protocol.max_visits,
     )
     return route if protocol.max_visits is None else route.cut(protocol.max_visits)
@@ -132,7 +132,7 @@ def unlearn(
     transport.mark("released")
     row = theta.to(run.state.params.dtype)
     last = int(route.holders[route.last])
-    held = broadcast_multiples(run.topology, last, protocol.dissemination)
+    held = multiples_after_broadcast(run.topology, last, protocol.dissemination)
     transport.broadcast(
         last,
         "final model",
@@ -143,8 +143,8 @@ def unlearn(
     transport.correct()
     rows = (torch.from_numpy(held)[:, None] * theta).to(row.dtype)
     state, _ = run_recovery_rounds(whole, run.data, rows, 0, transport)
-    if claim.charges:
-        status = status_of(claim.assumptions, adaptive=request.adaptive)
+    if claim.has_ledger_entries:
+        status = status_from_assumptions(claim.assumptions, adaptive=request.adaptive)
         ended = status_at_end(transport, status)
         run.ledger.commit(request.request_id, status=ended)
     return Outcome(
@@ -167,11 +167,11 @@ def unlearn(
         },
         info={
             "visits": len(route.visits),
-            "start_noise_std": claim.start_noise,
-            "visit_noise_std": claim.visit_noise,
+            "start_noise_std": claim.initial_noise_std,
+            "visit_noise_std": claim.per_visit_noise_std,
             "noised_start_norm": token.start_norm,
             "model_norm": float(theta.norm()),
-            **claim.variant.start_info(claim.start_noise, run.model.size),
+            **claim.variant.start_diagnostics(claim.initial_noise_std, run.model.size),
         },
         notes=token.notes(),
         progress=request_progress(

@@ -196,7 +196,7 @@ class RrDu(RrDuFields):
             TopologyError: If it is directed or has one peer, or if a plain walk must
                 avoid a requester that is some peer's only neighbour.
         """
-        pipeline.check_network(self, topology, request)
+        pipeline.check_topology_walkable(self, topology, request)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a walk that is unsupported, unprovable or over budget."""

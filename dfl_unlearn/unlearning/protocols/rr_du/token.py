@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.func import grad, vmap
 
 from dfl_unlearn._core.arrays import as_features
-from dfl_unlearn.accounting.certificate import status_of
+from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.noise.release import (
     GaussianRelease,
     clip_rows,
@@ -20,7 +20,7 @@ from dfl_unlearn.accounting.noise.release import (
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
@@ -33,7 +33,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import StepRule
 from dfl_unlearn.unlearning.protocols.rr_du.walk import Route
 from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
-from dfl_unlearn.unlearning.requests.participants import status_at_release
+from dfl_unlearn.unlearning.requests.participants_under_churn import status_at_release
 
 Watch = Callable[[int, Tensor], None]
 
@@ -78,16 +78,16 @@ class Token:
         """
         protocol, route = self._protocol, self._route
         theta = self._run.state.mean()
-        if self._claim.start_noise > 0:
+        if self._claim.initial_noise_std > 0:
             released = self.noised_start()
-            theta = self._claim.variant.start(released, self._claim.start_noise)
+            theta = self._claim.variant.start(released, self._claim.initial_noise_std)
         self.start_norm = float(theta.norm())
         centre = theta.clone()
         visit = 0
         if watch is not None:
             watch(0, theta)
         kept = frozenset() if route.faulty is None else route.faulty.kept
-        copies = {0: self._copy(theta)}
+        copies = {0: self._backup_copy(theta)}
         for hop, holder in enumerate(route.holders.tolist()):
             taken = self.gradients
             if hop and route.parent(hop) != hop - 1:
@@ -109,15 +109,15 @@ class Token:
             if watch is not None and hop and route.acts[hop]:
                 watch(hop, theta)
             if hop in kept:
-                copies[hop] = self._copy(theta)
+                copies[hop] = self._backup_copy(theta)
         return theta if route.faulty is None else copies[route.last][0]
 
     def noised_start(self) -> Tensor:
         """Return the clipped and noised common model, and record the release."""
-        theta = self._claim.variant.clipped(self._run.state.mean())
+        theta = self._claim.variant.project_model(self._run.state.mean())
         return self._release_with_noise(theta, self._claim.start, visit=0)
 
-    def _copy(self, theta: Tensor) -> tuple[Tensor, StepRule]:
+    def _backup_copy(self, theta: Tensor) -> tuple[Tensor, StepRule]:
         """Return the copy that a holder saves before forwarding the token."""
         return theta.clone(), deepcopy(self.rule)
 
@@ -141,7 +141,9 @@ class Token:
         """Return the weighted gradient of another holder's objective."""
         if self._data.retained[holder] == 0:
             return torch.zeros_like(theta)
-        gradient = self._data_term(theta, holder, hop) + self._run.model.l2 * theta
+        gradient = (
+            self._retain_gradient(theta, holder, hop) + self._run.model.l2 * theta
+        )
         gradient = self._clip(gradient * float(self._scale[holder]))
         return gradient * float(self._route.weights[holder])
 
@@ -149,15 +151,17 @@ class Token:
         """Return the model after a noised step at the requester."""
         claim, direction = self._claim, self._requester_direction(theta, hop)
         if self._protocol.noise_enters == "gradient":
-            if claim.visit_noise > 0:
+            if claim.per_visit_noise_std > 0:
                 direction = self._release_with_noise(
                     direction, claim.visit, visit=visit
                 )
             return self._apply_step(theta, direction, hop)
-        if claim.unnoised is not None:
-            self._release_with_noise(direction, claim.unnoised, visit=visit)
+        if claim.noiseless_visit_release is not None:
+            self._release_with_noise(
+                direction, claim.noiseless_visit_release, visit=visit
+            )
         theta = self._apply_step(theta, direction, hop)
-        if claim.visit_noise == 0:
+        if claim.per_visit_noise_std == 0:
             return theta
         # The ledger accounts for the direction in full above; later noise is
         # post-processing.
@@ -175,7 +179,7 @@ class Token:
             if self._visit_is_sampled(hop):
                 forgotten = self._forget_gradient(theta)
         else:
-            retained = self._data_term(theta, source, hop)
+            retained = self._retain_gradient(theta, source, hop)
         direction = -visit_direction(
             protocol.alignment,
             retained,
@@ -209,16 +213,16 @@ class Token:
         store, clip_norm = self._run.data.store, self._protocol.clip_norm
         assert clip_norm is not None
         self.gradients += len(rows)
-        total = clipped_sum(
+        total = clipped_gradient_sum(
             self._run.model, store.inputs[rows], store.labels[rows], theta, clip_norm
         )
         return total / len(rows)
 
-    def _data_term(self, theta: Tensor, peer: int, hop: int) -> Tensor:
+    def _retain_gradient(self, theta: Tensor, peer: int, hop: int) -> Tensor:
         """Return a peer's retained gradient on its mini-batches, without l2."""
         kept = int(self._data.retained[peer])
         self.gradients += min(kept, self._pace.rows or kept)
-        return self._local.data_term(theta, peer, hop)
+        return self._local.mean_data_gradient(theta, peer, hop)
 
     def _clip(self, gradient: Tensor) -> Tensor:
         clip_norm = self._protocol.clip_norm
@@ -246,7 +250,8 @@ class Token:
             scope=claim.scope,
             group_size=request.size(run.data) if self._protocol.disclose_m else None,
             status=status_at_release(
-                run, status_of(claim.assumptions, adaptive=request.adaptive)
+                run,
+                status_from_assumptions(claim.assumptions, adaptive=request.adaptive),
             ),
             assumptions=tuple(a.name for a in claim.assumptions),
             round=visit,
@@ -284,7 +289,7 @@ class LocalGradients:
         )
         self._kept: dict[int, NDArray[np.int64]] = {}
 
-    def data_term(self, theta: Tensor, peer: int, hop: int) -> Tensor:
+    def mean_data_gradient(self, theta: Tensor, peer: int, hop: int) -> Tensor:
         """Return a visit's mean gradient without l2; 0 for an empty retain set."""
         if peer not in self._kept:
             own = self._data.rows(peer)
@@ -314,7 +319,7 @@ class LocalGradients:
         return total
 
 
-def clipped_sum(
+def clipped_gradient_sum(
     model: FlatModel, inputs: Tensor, labels: Tensor, theta: Tensor, clip_norm: float
 ) -> Tensor:
     """Return the sum of clipped per-sample data gradients, ``(P,)`` float64."""

@@ -81,7 +81,7 @@ class RrDuVariant(ABC):
         """Return the assumptions added by the calibration."""
         return []
 
-    def clipped(self, theta: Tensor) -> Tensor:
+    def project_model(self, theta: Tensor) -> Tensor:
         """Return the model after any projection, before noise."""
         theta = theta.clone()
         if self.ball is not None:
@@ -94,7 +94,7 @@ class RrDuVariant(ABC):
             project_ball_(released, self.protocol.public_radius)
         return released
 
-    def start_info(self, noise_std: float, size: int) -> dict[str, float | str]:
+    def start_diagnostics(self, noise_std: float, size: int) -> dict[str, float | str]:
         """Return diagnostics of the start, from public values."""
         return {}
 
@@ -150,7 +150,7 @@ class PublicBallVariant(RrDuVariant):
         assert self.ball is not None
         return (self.ball / math.hypot(self.ball, math.sqrt(size) * noise_std)) ** 2
 
-    def start_info(self, noise_std: float, size: int) -> dict[str, float | str]:
+    def start_diagnostics(self, noise_std: float, size: int) -> dict[str, float | str]:
         """Return the signal fraction, with a note if it is small."""
         share = self.signal_share(noise_std, size)
         note = {"note": _LEARNS_AGAIN} if share < _MOSTLY_NOISE else {}
@@ -177,9 +177,9 @@ class NearInitialVariant(PublicBallVariant):
         model, config = self._run.untrained_model, self._run.config
         return initial_params(model, 0, config, RngTree(config.seed)).double()
 
-    def clipped(self, theta: Tensor) -> Tensor:
+    def project_model(self, theta: Tensor) -> Tensor:
         """Return the nearest model in the ball."""
-        return self.initial + super().clipped(theta - self.initial)
+        return self.initial + super().project_model(theta - self.initial)
 
     def start(self, released: Tensor, noise_std: float) -> Tensor:
         """Return the release, shrunk towards the initial parameters."""

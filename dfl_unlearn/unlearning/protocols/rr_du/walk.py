@@ -100,10 +100,12 @@ class Route:
             sends = deque(self.faulty.sends)
             for t, hop in enumerate(self.faulty.hops):
                 while sends and sends[0].round < hop.round:
-                    transport.carry("token", payload_bytes, [sends.popleft()])
+                    transport.log_planned_sends(
+                        "token", payload_bytes, [sends.popleft()]
+                    )
                 if t:
                     transport.work(work[t : t + 1], np.array([hop.holder]))
-            transport.carry("token", payload_bytes, sends)
+            transport.log_planned_sends("token", payload_bytes, sends)
             transport.clock = max(transport.clock, self.faulty.end)
             return np.array([h.messages for h in self.faulty.hops], dtype=np.int64)
         way = cache(partial(shortest_path, transport.topology))

@@ -12,10 +12,13 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.methods.mode_connectivity import bezier, fit_control
+from dfl_unlearn.unlearning.methods.mode_connectivity import (
+    bezier,
+    fit_bezier_control_point,
+)
+from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.tasks import local_task
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 START, CONTROL, END = (
@@ -54,7 +57,7 @@ def task():
 def fit(task, work, *, steps=30, t=0.5):
     control = task.fresh(RngTree(9))
     current = (task.params + 0.1).detach()
-    moved = fit_control(
+    moved = fit_bezier_control_point(
         work,
         lambda params: task.model.sample_losses(params, task.retain).mean(),
         len(task.retain),

@@ -12,8 +12,8 @@ from dfl_unlearn.errors import InvalidArgumentError, InvalidHyperparameterError
 from dfl_unlearn.unlearning.methods.dual_optimizer import (
     DecoupledAdam,
     DualOptimizer,
-    dual_variance,
-    shared_variance,
+    dual_momentum_variance,
+    shared_momentum_variance,
     stochastic_round_bfloat16,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
@@ -290,14 +290,16 @@ TABLE = [
 
 @pytest.mark.parametrize(("momentum", "iterations", "shared", "dual"), TABLE)
 def test_variances_are_those_of_the_table(momentum, iterations, shared, dual):
-    assert shared_variance(momentum, iterations) == pytest.approx(shared, rel=1e-9)
-    assert dual_variance(momentum, iterations) == pytest.approx(dual, rel=1e-9)
+    assert shared_momentum_variance(momentum, iterations) == pytest.approx(
+        shared, rel=1e-9
+    )
+    assert dual_momentum_variance(momentum, iterations) == pytest.approx(dual, rel=1e-9)
 
 
 @given(momentum=st.floats(0, 0.999), iterations=st.integers(0, 60))
 def test_two_buffers_never_have_the_larger_variance(momentum, iterations):
-    shared = shared_variance(momentum, iterations)
-    assert dual_variance(momentum, iterations) <= shared * (1 + 1e-12)
+    shared = shared_momentum_variance(momentum, iterations)
+    assert dual_momentum_variance(momentum, iterations) <= shared * (1 + 1e-12)
 
 
 @pytest.mark.statistical
@@ -306,7 +308,7 @@ def test_variances_are_those_of_a_simulation(shared):
     # 200,000 runs: the relative standard error is sqrt(2 / runs) = 0.32 %; 1 % is 3.2
     # of them, once in 700 draws of the fixed seed. The other buffer's value fails.
     seen = variance_by_simulation(0.9, 10, shared=shared, runs=200_000, seed=5)
-    right, wrong = shared_variance(0.9, 10), dual_variance(0.9, 10)
+    right, wrong = shared_momentum_variance(0.9, 10), dual_momentum_variance(0.9, 10)
     if not shared:
         right, wrong = wrong, right
     assert seen == pytest.approx(right, rel=0.01)
@@ -316,4 +318,4 @@ def test_variances_are_those_of_a_simulation(shared):
 @pytest.mark.parametrize("momentum", [1.0, -0.1, float("nan")])
 def test_a_momentum_that_is_none_is_refused(momentum):
     with pytest.raises(InvalidArgumentError, match="momentum"):
-        dual_variance(momentum, 3)
+        dual_momentum_variance(momentum, 3)

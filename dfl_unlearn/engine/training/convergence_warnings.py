@@ -1,0 +1,56 @@
+"""Heuristics that detect training that stopped before convergence."""
+
+import numpy as np
+
+from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED, POOL
+from dfl_unlearn.engine.threads import limited_threads
+
+POINTS = 0.015
+"""Smallest relevant gain in accuracy; it must also exceed two test samples."""
+SHARE = 0.1
+"""Smallest relevant relative decrease of an error or a loss."""
+
+
+def is_score_clearly_better(run: TrainedRun, score: float, than: float) -> bool:
+    """Return whether one test score of the history is well above another."""
+    if run.score == "accuracy":
+        return score - than > max(POINTS, 2.5 / max(len(run.data.test), 1))
+    return score - than > SHARE * abs(than)
+
+
+def convergence_warning(run: TrainedRun) -> str:
+    """Describe the evidence that more training would change the test score, or ""."""
+    history = run.history
+    if history is None or not len(history.rounds) or run.carried_out:
+        return ""
+    scores, end = history.accuracy.mean(axis=1), int(history.rounds[-1])
+    what = "test accuracy" if run.score == "accuracy" else "test error"
+    # A learning rate drop lifts the score at once; what matters is a further rise.
+    fell = max((t for t, _ in run.config.local.lr_steps if t < end), default=0)
+    earlier = np.flatnonzero(history.rounds <= max(0.75 * end, (fell + end) / 2))
+    if len(earlier) and is_score_clearly_better(run, scores[-1], scores[earlier[-1]]):
+        return (
+            f"{what} went from {_format_score(run, scores[earlier[-1]])} to "
+            f"{_format_score(run, scores[-1])} after round "
+            f"{history.rounds[earlier[-1]]} of {end}"
+        )
+    if run.config.local_layers or run.model.mix_block is not None:
+        return ""  # these peers do not converge to the mean of the parameters
+    with limited_threads(run.config.threads):
+        mean = run.state.params.mean(dim=0, keepdim=True)
+        estimated = ESTIMATED in run.info.get("arithmetic", {})
+        rows = POOL if estimated else run.config.evaluate_rows
+        together = float(peer_scores(run.model, mean, run.data, rows=rows)[0])
+    if is_score_clearly_better(run, together, scores[-1]):
+        return (
+            f"the peers have not reached consensus, with a {what} of "
+            f"{_format_score(run, scores[-1])} against {_format_score(run, together)} "
+            "for their average model"
+        )
+    return ""
+
+
+def _format_score(run: TrainedRun, score: float) -> str:
+    return f"{100 * score:.1f} %" if run.score == "accuracy" else f"{-score:.3g}"

@@ -1,0 +1,138 @@
+"""Construction and validation of an experiment's topology, data, model and requests."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from dfl_unlearn.data.extractors.with_features import replace_with_features
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.failures.round_faults import check_topology_compatibility
+from dfl_unlearn.engine.match_inputs import bind_topology_schedule, match_peer_names
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    InvalidTypeError,
+)
+from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.experiment.schema import TopologySection
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.zoo import models
+from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.generators import topologies
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.checks import check_before_training
+from dfl_unlearn.unlearning.contracts import label_of
+
+_last_network: dict[tuple[str | None, str], Topology] = {}
+
+
+def build_topology_data_model(
+    experiment: Experiment,
+    *,
+    max_graph_mb: int | None = None,
+    occasion: str | None = None,
+) -> tuple[Topology, PeerData, FlatModel]:
+    """Build an experiment's topology, data and model, without writing anything.
+
+    Args:
+        experiment: The experiment.
+        max_graph_mb: Size limit of a graph file in MB; None means 256.
+        occasion: Id of a sweep's execution, within which the most recently built
+            topology is reused; see ``simulation.training_cache.training_key``.
+
+    Returns:
+        The topology, data and model.
+    """
+    topology = _build_topology(experiment.topology, max_graph_mb, occasion)
+    check_topology_compatibility(
+        bind_topology_schedule(experiment.training, topology), topology
+    )
+    source = experiment.data
+    split = source.partition
+    places = {"data": (*source.fields, "seed"), "data.partition": tuple(split.fields)}
+    with _prefix_errors_with_key_path(**places):
+        data = PeerData.load(
+            source.use,
+            peers=topology.n,
+            partition=split.use,
+            seed=experiment.seed if source.seed is None else source.seed,
+            dataset_options=source.fields,
+            **split.fields,
+        )
+    topology, data = match_peer_names(topology, data)
+    if source.backdoor is not None:
+        with _prefix_errors_with_key_path(
+            **{"data.backdoor": tuple(vars(source.backdoor))}
+        ):
+            data = source.backdoor.into(data)
+    if source.features is not None:
+        with _prefix_errors_with_key_path(
+            **{"data.features": tuple(vars(source.features))}
+        ):
+            data = replace_with_features(data, source.features)
+    with _prefix_errors_with_key_path(model=tuple(experiment.model.fields)):
+        model = models.build(
+            experiment.model.use,
+            input_shape=tuple(data.store.inputs.shape[1:]),
+            num_classes=data.num_classes,
+            **experiment.model.fields,
+        )
+    return topology, data, model
+
+
+def check_requests(
+    experiment: Experiment, topology: Topology, data: PeerData, model: FlatModel
+) -> None:
+    """Reject requests and protocols that would fail whatever the training result."""
+    for request in resolved_requests(experiment, data, topology.labels):
+        for protocol in experiment.unlearning:
+            check_before_training(
+                bind_topology_schedule(experiment.training, topology),
+                request,
+                protocol,
+                label_of(protocol),
+                topology,
+                model,
+                data.num_classes,
+            )
+
+
+def resolved_requests(
+    experiment: Experiment, data: PeerData, labels: Sequence[str] = ()
+) -> list[ForgetRequest]:
+    """Return an experiment's requests with ids, peer indices and samples resolved."""
+    return [
+        replace(r, request_id=r.request_id or f"r{k}").numbered(labels).resolve(data)
+        for k, r in enumerate(experiment.forget)
+    ]
+
+
+def _build_topology(
+    section: TopologySection, max_graph_mb: int | None, occasion: str | None
+) -> Topology:
+    key = occasion, repr(section)
+    if (known := _last_network.get(key)) is not None:
+        return known
+    _last_network.clear()
+    options = dict(section.fields)
+    if max_graph_mb is not None and section.use not in topologies:
+        options["max_bytes"] = max_graph_mb * 2**20
+    with _prefix_errors_with_key_path(topology=(*section.fields, "mixing")):
+        topology = load_topology(section.use, mixing=section.mixing, **options)
+    # A custom family or mixing rule may return a different graph on every call.
+    if occasion is not None and ADDED_NAMES.isdisjoint((section.use, section.mixing)):
+        _last_network[key] = topology
+    return topology
+
+
+@contextmanager
+def _prefix_errors_with_key_path(**sections: tuple[str, ...]) -> Iterator[None]:
+    """Prefix argument errors with the key path of the section that caused them."""
+    try:
+        yield
+    except (InvalidArgumentError, InvalidTypeError) as error:
+        name = str(error).partition(":")[0].partition("[")[0]
+        found = [section for section, names in sections.items() if name in names]
+        place = f"{found[0]}." if found else f"{next(iter(sections))}: "
+        raise type(error)(f"{place}{error}") from error

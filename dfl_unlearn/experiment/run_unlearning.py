@@ -1,0 +1,278 @@
+"""Unlearning trials of an experiment, and the writing of their results.
+
+Every step is idempotent: attempts stored in the run folder are loaded instead of
+repeated, an interrupted attempt is resumed, and result rows are never written twice. An
+experiment that was killed at any point is therefore continued by running it again.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dfl_unlearn._core.files.atomic import together
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.callbacks import showing_progress
+from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import DflUnlearnError, NumericalError, RefusedError
+from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, NETWORK, ResultsTable
+from dfl_unlearn.experiment.schema import ReportSection
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.tensorboard import TensorBoard
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.training_cache.retrained_references import (
+    retrained_reference,
+    reusing_references,
+)
+from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
+from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
+from dfl_unlearn.tracing.save_traces import save_influence
+from dfl_unlearn.unlearning.apply import unlearn
+from dfl_unlearn.unlearning.attempt_identity import protocol_settings_json
+from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
+from dfl_unlearn.unlearning.protocols.retrain import Retrain
+from dfl_unlearn.unlearning.storage.attempts import same_protocol
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+
+if TYPE_CHECKING:
+    from dfl_unlearn.reporting.html.runs.comparison import Example
+
+_KNOWN = ("settings", "run")
+"""Columns that a run folder stores once instead of in every row."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Refusal:
+    """A rejected forget request; ``protocol`` is a label such as ``at-peer.salun``."""
+
+    request_id: str
+    protocol: str
+    error: DflUnlearnError
+
+    def __str__(self) -> str:
+        """Return request, protocol and reason in one line."""
+        kind = type(self.error).__name__
+        return f"{self.request_id} by {self.protocol}: {kind}: {self.error}"
+
+
+def planned(run: TrainedRun, protocols: Iterable[UnlearningProtocol]) -> TrainedRun:
+    """Declare protocols and their bounds as fixed in advance, for trials on one run.
+
+    After a rejection, a guarantee for the same samples is conditional, since its bound
+    may have been chosen in response. That does not apply among protocols that were all
+    fixed beforehand.
+
+    Returns:
+        The same run, on which their rejections do not count against each other.
+    """
+    return run.replaced(
+        refusals=run.refusals.planned(map(protocol_settings_json, protocols))
+    )
+
+
+def run_trials(
+    run: TrainedRun,
+    requests: Sequence[ForgetRequest],
+    protocols: Sequence[UnlearningProtocol],
+    *,
+    reference: bool,
+    execution: ExecutionConfig,
+    tell: Callable[[str], None],
+    keep: bool = True,
+    index: TrainingIndex | None = None,
+) -> tuple[list[Outcome], list[Refusal]]:
+    """Apply every protocol to every request, each as a trial on the same run.
+
+    A protocol that rejects a request does not stop the others.
+
+    Args:
+        run: The trained run.
+        requests: Resolved requests with ids.
+        protocols: The protocols.
+        reference: Whether to compute a retrained reference, once per request.
+        execution: Settings that affect only the speed of retraining.
+        tell: Called with a progress message before each stage.
+        keep: Whether outcomes are stored in, and loaded from, the run's folder.
+        index: Index of other sweep cases whose retraining may be reused.
+
+    Returns:
+        The outcomes and the rejections.
+    """
+    folder = run.folder if keep else None
+    # Without a folder, one solver's failure would lose all other outcomes.
+    passed_over = (RefusedError, NumericalError) if folder is None else (RefusedError,)
+    known: list[Outcome] = []
+    if folder is not None and (folder / "outcomes").is_dir():
+        known = load_outcomes(run)
+    outcomes: list[Outcome] = []
+    refusals: list[Refusal] = []
+    run = planned(run, protocols)
+    occasion = new_cache_session_id() if index is None else index.occasion
+    for request in requests:
+        before = [o for o in known if o.request == request]
+        yardstick = next((o.reference for o in before if o.reference), None)
+        if (
+            folder is None
+            and reference
+            and not run.config.faults
+            and Retrain() in protocols
+        ):
+            # It doubles as the reference. Stored outcomes keep the requested order.
+            tell(f"unlearning {request.request_id} with retrain")
+            with showing_progress(execution.progress):
+                before = [unlearn(run, request, Retrain())]
+            yardstick = before[0].reference
+        for protocol in protocols:
+            name = label_of(protocol)
+            kept = [o for o in before if same_protocol(o.protocol, protocol)]
+            if kept:
+                outcomes.append(kept[0])
+                continue
+            if reference and yardstick is None:
+                rows = request.size(run.data)
+                tell(
+                    f"training the reference model, without the {rows} forgotten "
+                    "samples"
+                )
+                with reusing_references(occasion):
+                    yardstick = retrained_reference(
+                        run, request, execution=execution, keep=keep, index=index
+                    )
+            tell(f"unlearning {request.request_id} with {name}")
+            try:
+                with showing_progress(execution.progress), reusing_references(occasion):
+                    outcome = unlearn(
+                        run,
+                        request,
+                        protocol,
+                        reference=yardstick if reference and yardstick else False,
+                        folder=folder,
+                    )
+            except passed_over as error:
+                refused = Refusal(
+                    request_id=request.request_id, protocol=name, error=error
+                )
+                tell(f"rejected: {refused}")
+                refusals.append(refused)
+                continue
+            outcomes.append(outcome)
+    return outcomes, refusals
+
+
+def write_results(
+    folder: RunFolder,
+    run: TrainedRun,
+    outcomes: Sequence[Outcome],
+    tables: Sequence[ResultsTable],
+    report: ReportSection,
+    page: str | Path | None = None,
+    refusals: Sequence[Refusal] = (),
+    also: "Iterable[Example]" = (),
+) -> Path | None:
+    """Write a run's metric rows, tables, figures and HTML report.
+
+    ``tables`` has one table per outcome. ``refusals`` are logged in the results, and
+    ``also`` is passed to ``write_report``.
+
+    Returns:
+        The report's path (``page``, by default ``report.html`` in the folder), or None.
+    """
+    with folder.locked():
+        _append_missing_rows(folder, run, tables, refusals)
+    if tables:
+        rows = [row for each in tables for row in each.rows]
+        network = [row for row in rows if row["peer"] == NETWORK]
+        peers = [row for row in rows if 0 <= row["peer"] < run.topology.n]
+        folder.path("tables").mkdir(exist_ok=True)
+        with together():
+            for name, part in (("metrics", network), ("peers", peers)):
+                places = (folder.path(f"tables/{name}.{e}") for e in ("csv", "parquet"))
+                ResultsTable._from_validated(part)._to_csv_and_parquet(*places)
+    source: Any = list(outcomes) if outcomes else run
+    view = ResultsView.of(source, list(tables) if outcomes else None)
+    if report.tensorboard:
+        board = TensorBoard(folder.path("tensorboard"))
+        for label, table, claim in zip(
+            view.labels, tables, view.certificates, strict=True
+        ):
+            board.on_forgotten(label, table, claim)
+    if (report.figures or report.html) and view.influence().mode == "exact":
+        save_influence(run.replaced(folder=folder.root), view.influence())
+    # Plotting is imported lazily, since sweep cases rarely need it.
+    if report.figures:
+        from dfl_unlearn.reporting.plots import save_figures
+
+        figures = folder.path("figures")
+        figures.mkdir(exist_ok=True)
+        still = [kind for kind in report.figures if kind != "gif" and kind != "mp4"]
+        save_figures(view, figures, formats=still)
+        for kind in sorted(set(report.figures) - set(still)):
+            from dfl_unlearn.reporting.plots.animation import animate
+
+            animate(view, figures / f"influence.{kind}")
+    if not report.html:
+        return None
+    from dfl_unlearn.reporting.report import write_report
+
+    return write_report(
+        view, page if page is not None else folder.path("report.html"), also=also
+    )
+
+
+def _row_counts_and_rejections(folder: RunFolder) -> tuple[Counter[Any], list[Any]]:
+    """Return the count of each stored metric row, and the stored rejections."""
+    with detect_corruption(f"{folder.root}/results.jsonl"):
+        rows = list(folder.records())
+        known = Counter(_row_key(row) for row in rows if row["type"] == "metric")
+        return known, [row["detail"] for row in rows if row.get("what") == "refused"]
+
+
+def _append_missing_rows(
+    folder: RunFolder,
+    run: TrainedRun,
+    tables: Sequence[ResultsTable],
+    refusals: Sequence[Refusal],
+) -> None:
+    """Append the missing rows one by one, since a kill may have truncated a table.
+
+    Rows are counted, because a protocol tried with several settings has equal keys.
+    """
+    known, told = _row_counts_and_rejections(folder)
+    new: list[dict[str, Any]] = []
+    for table in tables:
+        for row in table.rows:
+            if known and known[_row_key(row)]:
+                known[_row_key(row)] -= 1
+            else:
+                new.append(_to_record(row))
+    new += [
+        {
+            "type": "event",
+            "round": run.state.round,
+            "what": "refused",
+            "detail": str(refused),
+        }
+        for refused in refusals
+        if str(refused) not in told
+    ]
+    if new:
+        folder.append(*new)
+    folder.sync()
+
+
+def _row_key(row: Mapping[str, Any]) -> tuple[Any, ...]:
+    return tuple(row.get(column) for column in COLUMNS if column != "value")
+
+
+def _to_record(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a metric row for storage; a non-finite value becomes a note."""
+    record = {**row, "type": "metric"}
+    for column in _KNOWN:
+        record.pop(column, None)
+    if not math.isfinite(row["value"]):
+        record |= {"value": None, "note": repr(float(row["value"]))}
+    return record

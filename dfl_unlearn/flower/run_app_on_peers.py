@@ -1,0 +1,404 @@
+"""Peer-to-peer training of a Flower app, and replay of it without the server."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cached_property
+from typing import Any, Literal
+
+import networkx as nx
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, ConfigRecord
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.validate import safe_repr
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.backend import RoundInfo
+from dfl_unlearn.engine.callbacks import DelayedStatusWriter, ProgressLog
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.record.round_weights import RoundWeights
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import InvalidArgumentError, InvalidForgetSetError
+from dfl_unlearn.flower import _compat
+from dfl_unlearn.flower.apps import Given, load_app
+from dfl_unlearn.flower.client_calls import EXAMPLES, Figures, copy_records
+from dfl_unlearn.flower.passive_server import run_server_app
+from dfl_unlearn.flower.peer_clients import (
+    AppRunSetup,
+    FlowerPeers,
+    Instruction,
+    MixingStep,
+)
+from dfl_unlearn.flower.peer_models import Rows, resolve_schedule
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power
+
+
+def run_app(
+    app: Given,
+    topology: Any = "ring",
+    *,
+    peers: int | None = None,
+    seed: int = 0,
+    absent: Iterable[int | str] = (),
+    on_error: Literal["raise", "relay"] = "raise",
+    keep_rounds: bool = False,
+    progress: bool = True,
+    flower_log: bool = False,
+    run_config: Mapping[str, Any] | None = None,
+    **settings: Any,
+) -> "AppNetwork":
+    """Train an unchanged Flower app peer to peer, in this process.
+
+    The app's server decides who trains and how. Each peer trains its local model and
+    then averages with its neighbours. Peer i has the ``partition-id`` i.
+
+    Args:
+        app: The folder that ``flwr run`` takes, or a pair (ClientApp, ServerApp).
+        topology: A name, a file, a graph, a ``Topology`` or a schedule of them.
+            ``"server"`` gives the app's federated averaging, for comparison.
+        peers: Number of peers, if the topology does not fix it; None uses the app's
+            ``num-supernodes``, else 8.
+        seed: Seed of the app's ``random``, NumPy and torch CPU generators.
+        absent: Peers that hold no data and only relay models.
+        on_error: With ``relay``, a peer whose client fails only relays models in that
+            round.
+        keep_rounds: Store the models of every round if they fit in a quarter of the
+            free memory, which saves ``leave_out`` one of its two trainings.
+        progress: Show a progress bar on a terminal, otherwise log lines for long runs.
+        flower_log: Show Flower's log, which includes the server-side evaluation.
+        run_config: Overrides of ``[tool.flwr.app.config]``, under the app's keys.
+        **settings: More overrides, with underscores for hyphens.
+
+    Returns:
+        The peers after the server's last round.
+
+    Example:
+        >>> import numpy as np
+        >>> from flwr import app, clientapp, serverapp
+        >>> from dfl_unlearn import run_app
+        >>> client, server = clientapp.ClientApp(), serverapp.ServerApp()
+        >>> @client.train()
+        ... def train(message, context):  # a real client updates the arrays
+        ...     message.content["metrics"] = app.MetricRecord({"num-examples": 1})
+        ...     return app.Message(message.content, reply_to=message)
+        >>> @server.main()
+        ... def main(grid, context):
+        ...     serverapp.strategy.FedAvg().start(grid, app.ArrayRecord([np.ones(3)]))
+        >>> run_app((client, server), "ring", peers=4)
+        AppNetwork(flower-app, ring, 4 peers, 3 rounds, 3 parameters)
+    """
+    validate.integer(seed=seed, at_least=0)
+    validate.one_of(("raise", "relay"), on_error=on_error)
+    validate.of_type(Mapping, run_config=run_config or {})
+    loaded = load_app(app, run_config or {}, settings)
+    schedule = loaded.schedule(topology, peers, seed=seed)
+    setup = AppRunSetup(app=loaded, schedule=schedule, seed=seed, on_error=on_error)
+    group = FlowerPeers(setup.without(absent), keep_rounds=keep_rounds)
+    with _show_progress(group, "training" if progress else "", loaded.rounds):
+        run_server_app(group, log=flower_log)
+    return AppNetwork(group, progress=progress)
+
+
+class AppNetwork:
+    """Peers that have trained a Flower app; the result of ``run_app``.
+
+    The server's instructions are recorded, so no method runs the server again.
+
+    Attributes:
+        setup: The app, topology, seed and excluded data.
+        trained: The app's training metrics, per round and peer.
+        evaluated: Its evaluation metrics after each round's averaging, per peer.
+        failures: Error messages collected under ``on_error="relay"``.
+
+    Example:
+        >>> from dfl_unlearn import AppNetwork
+        >>> def unlearn_peer(network: AppNetwork, peer: int) -> AppNetwork:
+        ...     return network.again(absent=[peer])  # retrain without its data
+    """
+
+    def __init__(self, peers: FlowerPeers, *, progress: bool) -> None:
+        """Wrap trained peers."""
+        self._peers, self._progress, self.setup = peers, progress, peers.setup
+        self.trained, self.evaluated = peers.trained, peers.evaluated
+        self.failures = peers.failures
+
+    def __repr__(self) -> str:
+        """Return a one-line summary of app, topology and size."""
+        return (
+            f"AppNetwork({self.setup.app.name}, {self.topology.name}, {len(self.rows)} "
+            f"peers, {self.rounds} rounds, {self.rows.shape[1]} parameters)"
+        )
+
+    @property
+    def rows(self) -> Rows:
+        """Each peer's floating-point arrays, flattened; shape ``(N, P)``."""
+        return self._peers.models.rows
+
+    @property
+    def rounds(self) -> int:
+        """T, the number of rounds so far."""
+        return len(self.trained)
+
+    @property
+    def info(self) -> dict[str, bool]:
+        """``repeatable`` is False if the app was found to be non-deterministic."""
+        return {"repeatable": bool(self._peers.repeatable)}
+
+    @cached_property
+    def topology(self) -> Topology:
+        """The topology; for a schedule, its edges so far (all if disconnected)."""
+        schedule = self.setup.schedule
+        if isinstance(schedule, Topology):
+            return schedule
+        graph = nx.empty_graph(schedule.n)
+        for t in range(self.rounds):
+            graph.add_edges_from(schedule.at(t).edges.tolist())
+        if not nx.is_connected(graph):
+            graph = nx.complete_graph(schedule.n)
+        whole = Topology.from_graph(graph, name="changing")
+        return replace(whole, labels=schedule.at(0).labels)
+
+    def arrays(self, peer: int | str) -> ArrayRecord:
+        """Return a peer's model as a Flower ``ArrayRecord``."""
+        return self._peers.models.arrays(self.topology.member(peer))
+
+    def stacked(self) -> dict[str, NDArray[Any]]:
+        """Return every array of the model by name, with a first axis over peers."""
+        models = self._peers.models
+        each = list(map(models.layout.named, models.rows, models.counters))
+        return {name: np.stack([one[name] for one in each]) for name in each[0]}
+
+    def own(self) -> dict[int, Figures]:
+        """Run the app's evaluation, if it has one, at every peer with data."""
+        orders = self._peers.latest_instructions("evaluate") or [
+            order.as_evaluation() for order in self._peers.latest_instructions("train")
+        ]
+        with _compat.silence_flower_log(), _compat.freeze_gc():
+            found = {order.peer: self._peers.query_metrics(order) for order in orders}
+        return {peer: figures for peer, figures in found.items() if figures}
+
+    def train(self, rounds: int) -> "AppNetwork":
+        """Train more rounds with the server's last instructions; return ``self``."""
+        validate.integer(rounds=rounds, at_least=0)
+        training, evaluation = map(
+            self._peers.latest_instructions, ("train", "evaluate")
+        )
+        script: list[Instruction | MixingStep] = []
+        for t in range(self.rounds + 1, self.rounds + rounds + 1):
+            script += [*(order.with_round(t) for order in training), MixingStep.GOSSIP]
+            script += [order.with_round(t) for order in evaluation]
+        vars(self).pop("topology", None)  # a schedule may add edges
+        self._replay(self._peers, script, "training", self.rounds + rounds)
+        return self
+
+    def ask(self, action: str, peer: int | str, **config: Any) -> "AppNetwork":
+        """Run the app's ``@app.train(action)`` handler on one peer's model.
+
+        Args:
+            action: Name of the action, such as ``"unlearn"``.
+            peer: The peer. Its neighbours receive the new model in the next round.
+            **config: Added to the configuration of the server's last instruction.
+
+        Returns:
+            This network.
+
+        Raises:
+            InvalidArgumentError: If the app has no such action, or the peer no data.
+        """
+        kind, number = f"train.{action}", self._require_peer_with_data(peer)
+        if not _compat.has_handler(self.setup.app.client, kind):
+            raise InvalidArgumentError(
+                f"action: must be one that the client has, got {safe_repr(action)}; "
+                f"add a function under @app.train({safe_repr(action)})"
+            )
+        order = self._peers.latest_instructions("train")[number]
+        records = copy_records(order.records)
+        name = next(iter(records.config_records), "config")
+        records.config_records.setdefault(name, ConfigRecord()).update(config)
+        script = (replace(order, kind=kind, records=records), MixingStep.ADOPT)
+        self._replay(self._peers, script, "", None)
+        return self
+
+    def again(
+        self,
+        *,
+        absent: Iterable[int | str] = (),
+        forget: Mapping[int, Iterable[int]] | None = None,
+        topology: Any = None,
+    ) -> "AppNetwork":
+        """Retrain from scratch with the same instructions and random streams.
+
+        Data excluded from this network remain excluded.
+
+        Args:
+            absent: Peers that hold no data in the retraining.
+            forget: Per peer, indices into its entire dataset to exclude. The app must
+                read its data through ``flower.kept``; its ``num-examples`` is checked.
+            topology: Another topology with the same number of peers.
+
+        Returns:
+            A new network; this one is unchanged.
+        """
+        validate.of_type(Mapping, why="e.g. {3: [0, 1]}", forget=forget or {})
+        setup = self.setup
+        if topology is not None:
+            schedule = resolve_schedule(topology, len(self.rows), seed=setup.seed)
+            setup = replace(setup, schedule=schedule)
+        for peer, rows in (forget or {}).items():
+            setup = self._add_to_forget_set(
+                setup, self._require_peer_with_data(peer), rows
+            )
+        other = self._peers.untrained_copy(setup.without(absent))
+        self._replay(other, self._peers.script, "retraining", self.rounds)
+        return AppNetwork(other, progress=self._progress)
+
+    def leave_out(self, peer: int | str) -> NDArray[np.float64]:
+        """Return a peer's leave-one-out influence per round and model, ``(T, N)``."""
+        return self.without(peer)[1].norms
+
+    def without(self, peer: int | str) -> tuple["AppNetwork", InfluenceTrace]:
+        """Retrain without a peer's data, and compare the models round by round.
+
+        Args:
+            peer: The peer. It stays in the network and relays models.
+
+        Returns:
+            The retrained network, and a trace of the L2 distances between each peer's
+            original and retrained model.
+        """
+        source, peers = self._require_peer_with_data(peer), self._peers
+        other = peers.untrained_copy(self.setup.without([source]))
+        twin = None if peers.past else peers.untrained_copy(self.setup)
+        past = twin.replay_script(peers.script) if twin else peers.past or ()
+        label = f"training without peer {source}" if self._progress else ""
+        with (
+            _compat.silence_flower_log(),
+            _compat.freeze_gc(),
+            _show_progress(other, label, self.rounds),
+        ):
+            pairs = zip(past, other.replay_script(peers.script), strict=True)
+            norms = np.array([np.linalg.norm(a - b, axis=1) for a, b in pairs], float)
+        if twin and not np.array_equal(twin.models.rows, self.rows):
+            peers.doubt()
+        trace = replace(self.influence(source), mode="leave_out", norms=norms)
+        return AppNetwork(other, progress=self._progress), trace
+
+    def influence(self, peer: int | str) -> InfluenceTrace:
+        """Return a peer's influence as predicted by the mixing matrices alone."""
+        schedule, works = self.setup.schedule, np.ones(len(self.rows), np.bool_)
+        trace = mixing_power(
+            self.topology,
+            self.topology.member(peer),
+            self.rounds,
+            mixing=lambda t: RoundWeights(
+                by_age=(schedule.at(t).weights,), works=works
+            ),
+        )
+        return replace(trace, labels=self.topology.labels)
+
+    def as_run(
+        self,
+        module: torch.nn.Module,
+        loss: Any,
+        data: PeerData,
+        config: SimulationConfig | None = None,
+    ) -> TrainedRun:
+        """Convert to a ``TrainedRun``, for the unlearning protocols and metrics.
+
+        Args:
+            module: The module whose ``state_dict`` the app sends, by name or in order.
+            loss: As for ``FlatModel.from_module``.
+            data: The data that the app trains on.
+            config: Training settings for protocols that train; they do not use the app.
+
+        Returns:
+            A run as returned by ``TrainedRun.from_states``.
+
+        Raises:
+            InvalidArgumentError: If the module does not match the arrays.
+        """
+        model, arrays = FlatModel.from_module(module, loss), self.stacked()
+        names = list(module.state_dict())
+        if list(arrays) == [str(k) for k in range(len(names))]:
+            arrays = dict(zip(names, arrays.values(), strict=True))
+        states = torch.from_numpy(self.rows).new_empty((len(self.rows), model.size))
+        for name, view in model.named(states).items():
+            if name not in arrays or arrays[name].shape != view.shape:
+                raise InvalidArgumentError(
+                    f"module: must be the app's model, got {safe_repr(name)} of shape "
+                    f"{tuple(view.shape[1:])}, which the app does not send"
+                )
+            view.copy_(torch.from_numpy(arrays[name]))
+        return TrainedRun.from_states(self.topology, data, model, states, config)
+
+    def _replay(
+        self,
+        peers: FlowerPeers,
+        script: Sequence[Instruction | MixingStep],
+        label: str,
+        last: int | None,
+    ) -> None:
+        with (
+            _compat.silence_flower_log(),
+            _compat.freeze_gc(),
+            _show_progress(peers, label if self._progress else "", last),
+        ):
+            for _ in peers.replay_script(script):
+                pass
+
+    def _require_peer_with_data(self, peer: int | str) -> int:
+        number = self.topology.member(peer)
+        if number in self.setup.absent:
+            raise InvalidArgumentError(
+                f"peer: must hold data, got {number}, which is absent; name another"
+            )
+        return number
+
+    def _add_to_forget_set(
+        self, setup: AppRunSetup, peer: int, rows: Iterable[int]
+    ) -> AppRunSetup:
+        """Return the setup with these samples added to a peer's forget set."""
+        counts = (told[peer].get(EXAMPLES) for told in self.trained if peer in told)
+        if not (held := int(setup.held.get(peer) or next(counts, 0) or 0)):
+            raise InvalidForgetSetError(
+                f"forget: peer {peer} must have reported {EXAMPLES} in training, got "
+                "none; it is needed to verify that the app excludes the samples"
+            )
+        validate.of_type(Iterable, why="e.g. {3: [0, 1]}", forget=rows)
+        gone, why = set(setup.forget.get(peer, ())), f"peer {peer} has {held} samples"
+        for row in rows:
+            validate.integer(forget=row, at_least=0, at_most=held - 1, why=why)
+            gone.add(int(row))
+        if len(gone) == held:
+            return setup.without([peer])
+        forget = {**setup.forget, peer: sorted(gone)}
+        return replace(setup, forget=forget, held={**setup.held, peer: held})
+
+
+@contextmanager
+def _show_progress(peers: FlowerPeers, label: str, last: int | None) -> Iterator[None]:
+    """Show progress up to round ``last``, if known; an empty label shows nothing."""
+    bar, lines = (
+        ProgressLog(last, label=label) if label and last else None,
+        DelayedStatusWriter(),
+    )
+
+    def on_round(t: int, told: Mapping[int, Figures]) -> None:
+        if bar is None:
+            lines(f"{label}: round {t}")
+            return
+        name = next((k for one in told.values() for k in one if "loss" in k), "")
+        loss = np.array([one[name] for one in told.values() if name in one], float)
+        bar.on_round(RoundInfo(round=t, loss=loss, gradient_norms=loss[:0], seconds=0))
+
+    peers.on_round = on_round if label else None
+    try:
+        yield
+    finally:
+        peers.on_round = None
+        if bar is not None:
+            bar.close()

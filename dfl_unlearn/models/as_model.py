@@ -1,0 +1,252 @@
+"""Conversion of a model name, torch module or ``FlatModel`` to a model for the data.
+
+A registered name is built for the data's shape, a plain module gets the loss implied by
+its outputs and the labels, and the meaning of a single output under a custom loss is
+inferred.
+"""
+
+import copy
+import logging
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn.errors import (
+    DflUnlearnError,
+    InvalidArgumentError,
+    UnsupportedModelError,
+)
+from dfl_unlearn.models.flat import FlatModel, LabelledSamples
+from dfl_unlearn.models.losses import KnownLoss
+from dfl_unlearn.models.modules.dry_run import (
+    ModelDryRun,
+    check_shapes,
+    first_error_line,
+    multi_input_hint,
+)
+from dfl_unlearn.models.modules.initialization import unwrap_module, use_as_global_rng
+from dfl_unlearn.models.zoo import models
+from dfl_unlearn.rng import RngTree
+
+__all__ = ["as_model", "treats_labels_as_classes"]
+
+_log = logging.getLogger(__name__)
+
+
+class LabelledData(Protocol):
+    """The part of ``data.peers.PeerData`` that is needed to build a model."""
+
+    @property
+    def store(self) -> LabelledSamples:
+        """All samples."""
+
+    @property
+    def num_classes(self) -> int:
+        """Number of classes; 0 is a regression."""
+
+
+def as_model(given: FlatModel | str | nn.Module, data: LabelledData) -> FlatModel:
+    """Return a model for the data.
+
+    Args:
+        given: A model; a registered name, built for the data's shape; or a module. A
+            module starts from its own weights, and its loss is inferred from the data:
+            ``cross-entropy`` for classes with one output each, ``binary-logistic`` for
+            two classes and one output, ``squared-error`` for a regression. The choice
+            is logged and stored in ``loss_name``.
+        data: The peers' data.
+
+    Returns:
+        The model. With a custom loss and one output per sample, it is a copy whose
+        predictions have a score for each of the two classes.
+
+    Raises:
+        InvalidArgumentError: If the model does not fit the data.
+
+    Example:
+        >>> from dfl_unlearn.data.peers import PeerData
+        >>> data = PeerData.load("gaussian-classes", peers=4)
+        >>> as_model(nn.Linear(10, 3), data).loss_name
+        'cross-entropy'
+    """
+    if getattr(data, "texts", False):
+        raise InvalidArgumentError(
+            "data: must be numbers to train on, got texts; encode them first, e.g. by "
+            "data.with_features('all-MiniLM-L6-v2')"
+        )
+    inputs, labels = data.store.inputs, data.store.labels
+    if isinstance(given, str):
+        return models.build(
+            given, input_shape=tuple(inputs.shape[1:]), num_classes=data.num_classes
+        )
+    plain = isinstance(given, nn.Module)
+    if isinstance(given, nn.Module):
+        given = _wrap_with_inferred_loss(given, inputs, data.num_classes)
+    validate.of_type(
+        FlatModel, why="e.g. model='logistic', or a torch module", model=given
+    )
+    given.check_data(inputs, data.num_classes, labels)
+    if not plain and type(given) is FlatModel and given.start is not None:
+        _log.info(
+            "model: starts from the weights of its module; "
+            "FlatModel.from_module(..., start='fresh') draws new ones"
+        )
+    if plain and data.num_classes == 0:
+        _warn_if_binary_targets(labels)
+    own = type(given) is FlatModel and given.recipe is None and given.structure is None
+    if not own or given.loss_name not in ("custom", "binary-logistic"):
+        return given
+    trial = ModelDryRun.of(given, inputs, labels, data.num_classes)
+    if data.num_classes == 2 and trial.expects_signed_labels():
+        _log.info(
+            "loss: receives the labels -1 and 1, since its gradient is zero for label 0"
+        )
+        given = given.with_signed_labels()
+        trial = ModelDryRun.of(given, inputs, labels, data.num_classes)
+    one = trial.one_output()
+    if data.num_classes == 0 and trial.infer_output_meaning() != "number":
+        _warn_if_binary_targets(labels)
+    if one == given.one_output:
+        return given
+    found = copy.copy(given)
+    found.one_output = one
+    return found
+
+
+def treats_labels_as_classes(
+    given: FlatModel | str | nn.Module, inputs: Tensor, *, values: tuple[int, ...]
+) -> bool:
+    """Return whether a model can only interpret these label values as classes."""
+    binary = values in ((0, 1), (-1, 1))
+    if isinstance(given, str):
+        return given in ("logistic", "head", "ridge-head") and binary
+    with suppress(DflUnlearnError):  # ``as_model`` reports any mismatch
+        if isinstance(given, nn.Module):
+            found = _wrap_with_inferred_loss(
+                given, inputs, len(values), say=lambda *_: None
+            )
+            return found.loss_name != "binary-logistic"  # one output may be a target
+        if type(given) is not FlatModel or given.loss_name == "squared-error":
+            return False
+        check_shapes(given, inputs, len(values))
+        if given.loss_name != "custom":
+            return True
+        trial = ModelDryRun.of(given, inputs, None, len(values))
+        if (one := trial.one_output()) is None:
+            return given.outputs(given.init(RngTree(0)), inputs[:1]).numel() == len(
+                values
+            )
+        return binary and (one.meaning != "number" or trial.expects_signed_labels())
+    return False
+
+
+def _warn_if_binary_targets(labels: Tensor) -> None:
+    """Warn if regression targets look like class labels."""
+    if bool(((labels == 0) | (labels == 1)).all()):
+        warnings.warn(
+            "labels: are the floats 0 and 1, so this is a regression and its metrics "
+            "are squared errors, not accuracies; if they are classes, give them as "
+            "int64 (labels.long())",
+            UserWarning,
+            stacklevel=3,
+        )
+
+
+def _accepts_inputs(module: nn.Module, inputs: Tensor) -> bool:
+    """Return whether a module accepts a batch of two samples."""
+    try:
+        with torch.no_grad(), use_as_global_rng(RngTree(0).torch("init")):
+            copy.deepcopy(module).eval()(as_features(inputs[:2], torch.float32))
+    except Exception:
+        return False
+    return True
+
+
+def _with_channel(module: nn.Module) -> nn.Module:
+    """Return a copy that reads (H, W) images as (1, H, W); names are unchanged."""
+    found = copy.deepcopy(module)
+    found.register_forward_pre_hook(_add_channel)
+    return found
+
+
+def _add_channel(_: nn.Module, given: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    return given[0].unsqueeze(1), *given[1:]
+
+
+def _wrap_with_inferred_loss(
+    module: nn.Module,
+    inputs: Tensor,
+    num_classes: int,
+    *,
+    say: Callable[..., None] = _log.info,
+) -> FlatModel:
+    """Wrap a module with the loss implied by its outputs and the labels."""
+    module = unwrap_module(module)
+    image = inputs.ndim == 3 and not _accepts_inputs(module, inputs)
+    if image and _accepts_inputs(_with_channel(module), inputs):
+        module = _with_channel(module)
+        say(
+            "model: adding a channel dimension to samples of shape %s",
+            tuple(inputs.shape[1:]),
+        )
+    try:
+        if any(map(is_lazy, module.parameters())):  # the first call sets the sizes
+            module = copy.deepcopy(module)
+            with torch.no_grad(), use_as_global_rng(RngTree(0).torch("init")):
+                module.eval()(as_features(inputs[:2], torch.float32))
+        # Any loss will do for inspecting the outputs.
+        bare = FlatModel.from_module(module, lambda outputs, labels: outputs)
+        with torch.no_grad():
+            found = bare.outputs(bare.init(RngTree(0)), inputs[:2])
+    except UnsupportedModelError:
+        raise
+    except Exception as error:
+        remedy = multi_input_hint(error) or (
+            "give its first layer the data's shape, e.g. nn.Flatten() before "
+            "nn.Linear, or nn.Unflatten(1, (1, 8, 8)) before nn.Conv2d"
+        )
+        raise InvalidArgumentError(
+            f"model: must take inputs of shape {tuple(inputs.shape[1:])}, got a "
+            f"{type(module).__name__} made for others ({first_error_line(error)}); "
+            f"{remedy}"
+        ) from error
+    shape = tuple(found.shape[1:])
+    single = shape in ((), (1,))
+    loss: KnownLoss = "cross-entropy"
+    if single and num_classes in (0, 2):
+        loss = "binary-logistic" if num_classes else "squared-error"
+    labels = f"{num_classes} classes" if num_classes else "numbers"
+    if (num_classes == 0 and not single) or (
+        loss == "cross-entropy" and (len(shape) != 1 or shape[0] < num_classes)
+    ):
+        needed = f"{num_classes} outputs" if num_classes else "one output"
+        raise InvalidArgumentError(
+            f"model: must give {needed} per sample for labels that are {labels}, got "
+            f"outputs of shape {shape}; change its last layer, or the labels' type: "
+            "classes are int64, targets of a regression are floats"
+        )
+    if loss == "binary-logistic":
+        trial = ModelDryRun.of(bare, inputs, None, num_classes)
+        if trial.infer_output_meaning() == "probability":
+            say(
+                "model: %s with nn.BCELoss(), since it gives one probability for 2 "
+                "classes; it starts from its own weights",
+                type(module).__name__,
+            )
+            return FlatModel.from_module(module, nn.BCELoss())
+    say(
+        "model: %s with the loss %s, since labels are %s and a sample has %s; it "
+        "starts from its own weights",
+        type(module).__name__,
+        loss,
+        labels,
+        "one output" if single else f"{shape[0]} outputs",
+    )
+    return FlatModel.from_module(module, loss)

@@ -1,0 +1,553 @@
+r"""Weighted objectives, their gradients, and curvature as linear operators.
+
+Every objective is a **sum with given sample weights**: :math:`F(\theta) = \sum_r w_r
+\ell(\theta; z_r) + \frac{\lambda}{2}\|\theta\|^2`. A mean over peers of local means
+corresponds to :math:`w_r = p_i / n_i`. Arithmetic is float64 regardless of the training
+dtype, and the sum runs in sample order.
+
+Linear models use closed forms (``models.curvature.linear_models``). Other models use
+automatic differentiation on chunks of samples.
+
+The curvature is the Hessian or a Fisher information. The empirical Fisher takes each
+sample's gradient at its true label; the true Fisher takes the expectation over labels
+drawn from the model, :math:`E_{y \sim p_\theta}[g(y) g(y)^\top]`. In
+``sample_gradients`` that expectation is exact: a sample appears once per class,
+weighted by the class probability. A regression has unit variance, so one pseudo-label
+at distance 1 from the prediction gives the same outer product. For the built-in losses
+the true Fisher information is the Gauss-Newton matrix (Martens, *New insights and
+perspectives on the natural gradient method*, 2020).
+"""
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Literal, Protocol
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.arrays import IMAGE_SCALE, as_features, gather_rows
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    NonPositiveCurvatureError,
+    UnsupportedModelError,
+)
+from dfl_unlearn.models.curvature.linear_models import (
+    LinearClosedForms,
+    LinearCurvature,
+)
+from dfl_unlearn.models.flat import FlatModel, LinearLayer
+from dfl_unlearn.models.layer_hooks import MatrixLayer, matrix_layers, trace_layers
+from dfl_unlearn.models.modules.jacobian_products import without_fused_attention
+from dfl_unlearn.rng import RngTree
+
+_CACHE_BYTES = 2**29  # inputs are cached as float64 up to this size
+_LARGEST_DIAGONAL = 4096
+Labels = Literal["data", "model"]
+
+PART_ROWS = 64  # samples whose gradients are in memory at once
+
+
+class LinearOperator(Protocol):
+    """A symmetric matrix that is accessed only through matrix-vector products."""
+
+    @property
+    def rows(self) -> int:
+        """Per-sample products that one multiplication takes."""
+        ...
+
+    def __matmul__(self, vector: Tensor) -> Tensor:
+        """Return the product with a vector, ``(P,)`` float64."""
+        ...
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Objective:
+    """A weighted sum of losses plus the model's l2 term.
+
+    ``inputs`` is ``(R, ...)``, ``labels`` ``(R,)`` and ``weights`` ``(R,)`` float64, >=
+    0. Samples with weight 0 are skipped.
+    """
+
+    model: FlatModel
+    inputs: Tensor
+    labels: Tensor
+    weights: NDArray[np.float64]
+
+    @cached_property
+    def rows(self) -> int:
+        """Number of samples with a positive weight."""
+        return int((self.weights > 0).sum())
+
+    def value(self, theta: Tensor) -> float:
+        """Return F(theta)."""
+        theta = theta.double()
+        total = 0.5 * self.model.l2 * float(theta @ theta)
+        for x, y, w in self._chunks:
+            total += float(self.model.sample_losses(theta, (x, y)) @ w)
+        return total
+
+    def gradient(self, theta: Tensor) -> Tensor:
+        """Return the gradient of F, shape ``(P,)``, float64."""
+        theta = theta.double()
+        if self._closed_forms is not None:
+            chunks = (map(Tensor.numpy, chunk) for chunk in self._chunks)
+            return self._linear_gradient(self._closed_forms, theta, chunks)
+        total = torch.zeros_like(theta)
+        for x, y, w in self._chunks:
+            leaf = theta.detach().requires_grad_()
+            loss = self.model.sample_losses(leaf, (x, y)) @ w
+            total += torch.autograd.grad(loss, leaf)[0]
+        return total + self.model.l2 * theta
+
+    def fast_gradient(self, theta: Tensor) -> Tensor:
+        """Return ``gradient`` faster, but not bitwise identical to stored runs."""
+        if self._closed_forms is None or self._closed_forms.loss != "cross-entropy":
+            return self.gradient(theta)
+        at = theta.double().numpy()
+        chunks = (map(Tensor.numpy, chunk) for chunk in self._chunks)
+        total = self._closed_forms.fast_cross_entropy_gradient(at, chunks)
+        return torch.from_numpy(total).add_(theta, alpha=self.model.l2)
+
+    def gradient_on(self, theta: Tensor, rows: NDArray[np.int64]) -> Tensor:
+        """Return the gradient of the mean loss of some samples, plus the l2 term.
+
+        ``rows`` indexes at least one sample; weights are ignored. The result is
+        ``(P,)`` float64.
+        """
+        weights = np.full(len(rows), 1.0 / len(rows))
+        if self._closed_forms is None or len(rows) > self.model.rows_at_a_time:
+            at = torch.from_numpy(rows)
+            inputs, labels = self.inputs[at], self.labels[at]
+            part = replace(self, inputs=inputs, labels=labels, weights=weights)
+            return part.gradient(theta)
+        inputs_of, labels_of = self._arrays
+        x = torch.empty(len(rows), *inputs_of.shape[1:], dtype=torch.float64).numpy()
+        gather_rows(inputs_of, rows, x)
+        chunk = x, labels_of[rows], weights
+        return self._linear_gradient(self._closed_forms, theta.double(), [chunk])
+
+    def batch(self, generator: np.random.Generator, rows: int) -> "Objective":
+        """Return a random minibatch objective, an unbiased estimate of this one.
+
+        ``rows`` samples are drawn with replacement, in proportion to their weights.
+        They get equal weights with the same total.
+        """
+        total = float(self.weights.sum())
+        drawn = generator.choice(len(self.weights), rows, p=self.weights / total)
+        at = torch.from_numpy(drawn)
+        return Objective(
+            model=self.model,
+            inputs=self.inputs[at],
+            labels=self.labels[at],
+            weights=np.full(rows, total / rows),
+        )
+
+    def hessian(self, theta: Tensor, *, damping: float = 0.0) -> "HessianOperator":
+        """Return the Hessian at theta plus ``damping`` times the identity."""
+        return HessianOperator(objective=self, theta=theta.double(), damping=damping)
+
+    @cached_property
+    def _only_linear_layer(self) -> LinearLayer | None:
+        """The model's only layer, where it is a linear model."""
+        structure = self.model.structure
+        if structure is None or len(structure.layers) != 1:
+            return None
+        return structure.layers[0]
+
+    @cached_property
+    def _chunks(self) -> "list[tuple[Tensor, Tensor, Tensor]] | _Float64Chunks":
+        kept = np.flatnonzero(self.weights > 0)
+        size = self.model.rows_at_a_time
+        width = math.prod(self.inputs.shape[1:])
+        passing = len(kept) * width * 8 > _CACHE_BYTES
+        chunks = _Float64Chunks(
+            self.inputs, self.labels, self.weights, kept, size, passing
+        )
+        return chunks if passing else list(chunks)
+
+    @cached_property
+    def _closed_forms(self) -> LinearClosedForms | None:
+        structure, layer = self.model.structure, self._only_linear_layer
+        return LinearClosedForms(layer, structure.loss) if structure and layer else None
+
+    @cached_property
+    def _arrays(self) -> tuple[NDArray[Any], NDArray[Any]]:
+        return self.inputs.contiguous().numpy(), self.labels.numpy()
+
+    def _linear_gradient(
+        self, forms: LinearClosedForms, theta: Tensor, chunks: Iterable[Iterable[Any]]
+    ) -> Tensor:
+        total = torch.from_numpy(forms.gradient(theta.numpy(), chunks))
+        return total + self.model.l2 * theta
+
+    def _linear_curvature(self, theta: Tensor) -> LinearCurvature | None:
+        forms = self._closed_forms
+        return None if forms is None else LinearCurvature(forms, self._chunks, theta)
+
+
+@dataclass(frozen=True)
+class _Float64Chunks:
+    """The samples with positive weight, converted to float64 chunk by chunk.
+
+    If ``passing``, all chunks share one buffer and each is valid until the next. With a
+    new buffer per chunk, the allocator would end up holding memory for all samples.
+    """
+
+    inputs: Tensor
+    labels: Tensor
+    weights: NDArray[np.float64]
+    kept: NDArray[np.intp]
+    size: int
+    passing: bool
+
+    def __iter__(self) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        wide: Tensor | None = None
+        for begin in range(0, len(self.kept), self.size):
+            rows = self.kept[begin : begin + self.size]
+            inputs, labels = self.inputs, self.labels
+            if len(rows) < len(self.weights) or not inputs.is_contiguous():
+                at = torch.from_numpy(rows)
+                inputs, labels = inputs[at], labels[at]
+            if wide is None or not self.passing:
+                wide = as_features(inputs, torch.float64)
+            else:
+                wide = wide[: len(rows)].copy_(inputs)
+                if inputs.dtype == torch.uint8:
+                    wide /= IMAGE_SCALE
+            yield (
+                wide,
+                labels.double() if labels.is_floating_point() else labels,
+                torch.from_numpy(self.weights[rows]),
+            )
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class HessianOperator:
+    """The Hessian at ``theta`` (``(P,)`` float64), plus damping on the diagonal."""
+
+    objective: Objective
+    theta: Tensor
+    damping: float = 0.0
+
+    @property
+    def rows(self) -> int:
+        """Per-sample Hessian-vector products of one multiplication."""
+        return self.objective.rows
+
+    @cached_property
+    def _glm(self) -> LinearCurvature | None:
+        return self.objective._linear_curvature(self.theta)
+
+    def __matmul__(self, vector: Tensor) -> Tensor:
+        """Return (H + damping I) v, shape ``(P,)`` float64."""
+        shift = self.objective.model.l2 + self.damping
+        if self._glm is not None:
+            return self._glm.product(vector) + shift * vector
+        total = torch.zeros_like(vector)
+        for gradient, leaf in self._cached_gradients or self._gradients():
+            along = gradient @ vector
+            total += torch.autograd.grad(along, leaf, retain_graph=True)[0]
+        return total + shift * vector
+
+    def _gradients(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield each chunk's differentiable gradient and its leaf tensor."""
+        for x, y, w in self.objective._chunks:
+            leaf = self.theta.detach().requires_grad_()
+            with without_fused_attention():
+                loss = self.objective.model.sample_losses(leaf, (x, y)) @ w
+            yield torch.autograd.grad(loss, leaf, create_graph=True)[0], leaf
+
+    @cached_property
+    def _cached_gradients(self) -> list[tuple[Tensor, Tensor]]:
+        """The gradient graph, cached if there is only one chunk."""
+        one = self.objective.rows <= self.objective.model.rows_at_a_time
+        return list(self._gradients()) if one else []
+
+    def diagonal(self) -> Tensor:
+        """Return the exact diagonal ``(P,)``; linear models have a closed form.
+
+        Raises:
+            InvalidArgumentError: If another model has over 4096 parameters.
+        """
+        shift = self.objective.model.l2 + self.damping
+        if self._glm is not None:
+            return self._glm.diagonal() + shift
+        size = len(self.theta)
+        if size > _LARGEST_DIAGONAL:
+            raise InvalidArgumentError(
+                f"model: must have <= {_LARGEST_DIAGONAL} parameters for an exact "
+                f"diagonal, got {size}; use DiagonalFisher"
+            )
+        basis = torch.eye(size, dtype=torch.float64)
+        return torch.stack([(self @ e)[i] for i, e in enumerate(basis)])
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class EmpiricalFisher:
+    r"""The empirical Fisher information of an objective, plus l2 and damping.
+
+    :math:`\sum_r w_r g_r g_r^\top + (\lambda + \gamma) I`, multiplied without storing
+    per-sample gradients. With one row of J per sample, :math:`J^\top u` is linear in u,
+    so its product with v has the derivatives :math:`g_r^\top v`; a second pass sums
+    them.
+    """
+
+    objective: Objective
+    theta: Tensor
+    damping: float = 0.0
+
+    @property
+    def rows(self) -> int:
+        """Per-sample products of one multiplication."""
+        return self.objective.rows
+
+    def __matmul__(self, vector: Tensor) -> Tensor:
+        """Return the product with a vector, shape ``(P,)`` float64."""
+        model = self.objective.model
+        total = (model.l2 + self.damping) * vector
+        for x, y, w in self.objective._chunks:
+            leaf = self.theta.detach().requires_grad_()
+            with without_fused_attention():
+                losses = model.sample_losses(leaf, (x, y))
+            u = torch.ones_like(losses, requires_grad=True)
+            (summed,) = torch.autograd.grad(losses, leaf, u, create_graph=True)
+            (along,) = torch.autograd.grad(summed @ vector, u, retain_graph=True)
+            total += torch.autograd.grad(losses, leaf, w * along)[0]
+        return total
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class DiagonalFisher:
+    r"""Diagonal of the Fisher information, plus l2 and damping.
+
+    The entries are :math:`\sum_r w_r E_{y \sim p_\theta}[g_r(y)^2] + \lambda + \gamma`
+    with labels drawn from the **model**. The expectation is exact for linear models;
+    others draw one label per sample. The labels of the **data** give the empirical
+    Fisher.
+
+    ``values`` is ``(P,)`` float64; ``rows`` counts the per-sample gradients computed.
+    """
+
+    values: Tensor
+    rows: int
+
+    @classmethod
+    def at(
+        cls,
+        objective: Objective,
+        theta: Tensor,
+        *,
+        damping: float,
+        rng: RngTree,
+        request: str,
+        sparsify: float | None = None,
+        labels: Labels = "model",
+    ) -> "DiagonalFisher":
+        """Return the diagonal at ``theta`` ``(P,)``, with ``damping`` added.
+
+        ``rng`` (purpose ``method``) and ``request`` key the draw of the labels.
+        ``sparsify`` in (0, 1] keeps that fraction of the largest entries; the others
+        become ``damping``.
+
+        Raises:
+            NonPositiveCurvatureError: If an entry is not positive.
+        """
+        theta = theta.double()
+        if (glm := objective._linear_curvature(theta)) is not None:
+            values = glm.diagonal() if labels == "model" else glm.squared_gradient_sum()
+        elif labels == "data":
+            values = torch.zeros_like(theta)
+            per_sample = PerSampleGradients(objective.model, theta)
+            for x, y, w in small_chunks(objective):
+                values += per_sample.squared_gradient_sum(x, y, w)
+        else:
+            values = _sampled_fisher_diagonal(objective, theta, rng, request)
+        values = values + (objective.model.l2 + damping)
+        if sparsify is not None:
+            dropped = len(values) - max(1, round(sparsify * len(values)))
+            order = values.argsort(stable=True)
+            values[order[:dropped]] = damping
+        smallest = float(values.min())
+        if not smallest > 0:
+            raise NonPositiveCurvatureError(
+                f"damping: must make every Fisher entry positive, got {damping} and a "
+                f"smallest entry of {smallest:g}; set damping > 0 or use a model with "
+                "l2 > 0"
+            )
+        return cls(values=values, rows=objective.rows)
+
+    def solve(self, vector: Tensor) -> Tensor:
+        """Return the inverse diagonal times a vector, shape ``(P,)``."""
+        return vector / self.values
+
+
+def _sampled_fisher_diagonal(
+    objective: Objective, theta: Tensor, rng: RngTree, request: str
+) -> Tensor:
+    """Return the sum of weighted squared gradients at labels drawn from the model."""
+    generator = rng.numpy("method", request=request)
+    model = objective.model
+
+    per_sample = PerSampleGradients(model, theta)
+    total = torch.zeros_like(theta)
+    for x, y, w in objective._chunks:
+        out = model.predict(theta, x)
+        if y.is_floating_point():
+            noise = torch.from_numpy(generator.standard_normal(len(y)))
+            drawn = out.reshape(len(y)) + noise
+        else:
+            cumulative = out.softmax(dim=1).cumsum(dim=1)
+            uniform = torch.from_numpy(generator.random(len(y)))[:, None]
+            drawn = (cumulative < uniform).sum(dim=1).clamp_max(out.shape[1] - 1)
+        for part in torch.arange(len(x)).split(PART_ROWS):
+            total += per_sample.squared_gradient_sum(x[part], drawn[part], w[part])
+    return total
+
+
+def check_labels_can_be_sampled(model: FlatModel, labels: Labels) -> None:
+    """Reject ``labels="model"`` for a custom loss, which has no distribution."""
+    if labels == "model" and model.loss_name == "custom":
+        raise UnsupportedModelError(
+            "loss: must be cross-entropy, binary-logistic or squared-error where "
+            "labels are drawn from the model, got 'custom'; use "
+            "curvature='empirical_fisher' or 'exact_cg'"
+        )
+
+
+def label_distribution(
+    model: FlatModel, outputs: Tensor
+) -> list[tuple[Tensor, Tensor]]:
+    """Return each label of the predictive distribution with its probability.
+
+    ``outputs`` comes from ``predict``: ``(B, C)``, or ``(B,)`` for a regression. Labels
+    and probabilities are ``(B,)``. See ``check_labels_can_be_sampled`` for the
+    supported models.
+    """
+    outputs = outputs.detach()
+    if model.loss_name == "squared-error":
+        return [(outputs + 1, torch.ones_like(outputs))]
+    law = outputs.softmax(dim=1)
+    whole = torch.ones(len(outputs), dtype=torch.int64)
+    return [(c * whole, law[:, c]) for c in range(law.shape[1])]
+
+
+class PerSampleGradients:
+    """Per-sample gradients of the data term at one point.
+
+    A model of linear layers and plain convolutions needs one backward pass to its layer
+    outputs: a sample's weight gradient is the sum over positions of the outer products
+    of output gradient and input. Other models are differentiated per sample with
+    ``vmap``.
+    """
+
+    def __init__(self, model: FlatModel, theta: Tensor) -> None:
+        """Store the model and the point, shape ``(P,)`` float64."""
+        self._model = model
+        self._theta = theta.detach()
+        try:
+            self._layers = matrix_layers(model)
+        except UnsupportedModelError:
+            self._layers = ()
+
+    def gradients(self, x: Tensor, y: Tensor) -> Tensor:
+        """Return the gradients ``(B, P)`` for float64 inputs ``(B, ...)``."""
+        found = self._layer_values(x, y)
+        if not found:
+            return self._autograd_gradients(x, y)
+        total = torch.empty((len(x), len(self._theta)), dtype=torch.float64)
+        for layer, read, slope in found:
+            layer.write_matrix_(slope.transpose(1, 2) @ read, total)
+        return total
+
+    def squared_gradient_sum(self, x: Tensor, y: Tensor, weights: Tensor) -> Tensor:
+        """Return the weighted sum of squared per-sample gradients, ``(P,)``."""
+        found = self._layer_values(x, y)
+        if not found:
+            return weights @ self._autograd_gradients(x, y).square_()
+        total = torch.empty_like(self._theta)
+        for layer, read, slope in found:
+            if read.shape[1] == 1:  # the square of an outer product factorizes
+                outer = slope[:, 0].square() * weights[:, None]
+                square = outer.T @ read[:, 0].square()
+            else:
+                each = (slope.transpose(1, 2) @ read).square_()
+                square = torch.tensordot(weights, each, dims=1)
+            layer.write_matrix_(square, total)
+        return total
+
+    def _layer_values(
+        self, x: Tensor, y: Tensor
+    ) -> list[tuple[MatrixLayer, Tensor, Tensor]]:
+        """Return each layer's inputs and output gradients; empty if unsupported."""
+        if not self._layers:
+            return []
+        leaf = self._theta.detach().requires_grad_()
+        try:
+            with trace_layers(self._layers) as calls:
+                losses = self._model.sample_losses(leaf, (x, y))
+        except UnsupportedModelError:  # a layer is not called exactly once
+            self._layers = ()
+            return []
+        slopes = torch.autograd.grad(
+            losses.sum(),
+            [calls[layer.name][1] for layer in self._layers],
+            materialize_grads=True,
+        )
+        return [
+            (
+                layer,
+                layer.positions(calls[layer.name][0]),
+                layer.outputs_by_position(slope),
+            )
+            for layer, slope in zip(self._layers, slopes, strict=True)
+        ]
+
+    def _autograd_gradients(self, x: Tensor, y: Tensor) -> Tensor:
+        if self._model.reads_texts:  # transformers models do not support vmap
+            return torch.stack(
+                [self._single_gradient(x[k, None], y[k, None]) for k in range(len(x))]
+            )
+
+        def sample_loss(p: Tensor, x: Tensor, y: Tensor) -> Tensor:
+            return self._model.sample_losses(p, (x[None], y[None]))[0]
+
+        found: Tensor = torch.func.vmap(torch.func.grad(sample_loss), (None, 0, 0))(
+            self._theta, x, y
+        )
+        return found
+
+    def _single_gradient(self, x: Tensor, y: Tensor) -> Tensor:
+        leaf = self._theta.clone().requires_grad_()
+        loss = self._model.sample_losses(leaf, (x, y)).sum()
+        return torch.autograd.grad(loss, leaf)[0]
+
+
+def sample_gradients(
+    objective: Objective, theta: Tensor, labels: Labels
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield per-sample gradients ``(B, P)`` and weights ``(B,)`` in small chunks.
+
+    They are float64, like ``theta``, and omit the l2 term. The sum of their weighted
+    outer products is the Fisher information of the data term.
+    """
+    model = objective.model
+    check_labels_can_be_sampled(model, labels)
+    per_sample = PerSampleGradients(model, theta)
+    for x, y, w in small_chunks(objective):
+        pairs = [(y, torch.ones_like(w))]
+        if labels == "model":
+            with torch.no_grad():
+                pairs = label_distribution(model, model.predict(theta, x))
+        for label, share in pairs:
+            yield per_sample.gradients(x, label), w * share
+
+
+def small_chunks(objective: Objective) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+    """Yield float64 inputs, labels and weights of at most 64 samples at a time."""
+    for x, y, w in objective._chunks:
+        for part in torch.arange(len(x)).split(PART_ROWS):
+            yield x[part], y[part], w[part]

@@ -1,0 +1,144 @@
+"""Report section that compares protocols by their gap to retraining and their cost."""
+
+import math
+from typing import Any
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn.reporting.html import wording
+from dfl_unlearn.reporting.html.document import Chart, chart_row, log_axis
+from dfl_unlearn.reporting.html.plotly_traces import axis, category_axis, whiskers
+from dfl_unlearn.reporting.results.figures.retraining_gap import (
+    RetrainingGaps,
+    retraining_gaps,
+)
+from dfl_unlearn.reporting.results.figures.series import (
+    CLAIM_WORDS,
+    PeerRange,
+    certificate_status,
+)
+from dfl_unlearn.reporting.results.view import ResultsView
+
+
+def methods_section(view: ResultsView) -> Html:
+    """Return the section; empty without outcomes."""
+    if not view.outcomes:
+        return Html()
+    rows = []
+    for label, outcome, table in zip(
+        view.labels, view.outcomes, view.tables, strict=True
+    ):
+        gap = "-"
+        for line in table.summary():
+            if line.metric == f"test-{view.run.score}" and line.after is not None:
+                if line.reference is not None:
+                    gap = wording.format_difference(
+                        line.after - line.reference, line.unit
+                    )
+                break
+        cost = outcome.cost
+        rows.append(
+            (
+                label,
+                wording.badge(certificate_status(outcome.certificate)),
+                gap,
+                f"{cost.gradient_evaluations:,}",
+                f"{cost.messages:,}",
+                f"{cost.payload_bytes:,}",
+                wording.format_number(cost.computing_peers, ""),
+                f"{cost.rounds:,}",
+                f"{cost.wall_seconds:.2f}",
+                f"{cost.simulated_seconds:.2f}",
+            )
+        )
+    head = (
+        "protocol",
+        "guarantee",
+        "test gap to retraining",
+        "gradient evaluations",
+        "messages",
+        "bytes sent",
+        "computing peers",
+        "rounds",
+        "seconds",
+        "simulated seconds",
+    )
+    return h.section(
+        "Gap to retraining and cost",
+        chart_row(
+            _gap_cost_chart(view, retraining_gaps(view, "test")),
+            _forget_gap_chart(retraining_gaps(view, "forget")),
+        ),
+        h.collapsible(
+            "All costs", h.table("", head, rows, range(2, len(head))), class_="printed"
+        ),
+    )
+
+
+def _gap_cost_chart(view: ResultsView, shown: RetrainingGaps) -> Chart:
+    """Plot the gap to retraining (or the metric itself) against gradient count."""
+    counts = [outcome.cost.gradient_evaluations for outcome in view.outcomes]
+    places = [max(count, 1) for count in counts]  # a logarithmic axis has no 0
+    data, told = [], []
+    for k, gap in enumerate(shown.gaps):
+        cost = view.outcomes[k].cost
+        told.append(f"{gap.name} {_format_gap(shown, gap)} for {counts[k]:,} gradients")
+        hover = (
+            f"{_hover(shown, gap)}<br>{counts[k]:,} gradient evaluations"
+            f"<br>{cost.messages:,} messages, {cost.payload_bytes:,} bytes"
+            f"<br>{cost.rounds:,} rounds"
+        )
+        data.append(whiskers(gap, "y", at=places[k], place=k, hover=hover))
+    work = "gradient evaluations" + (" (0 drawn at 1)" if 0 in counts else "")
+    return Chart(
+        name="methods",
+        title="Gap to retraining against computation",
+        alt=f"{shown.metric}: {'; '.join(told)}.",
+        data=data,
+        layout={
+            "xaxis": axis(work, **log_axis(min(places) / 1.6, max(places) * 1.6)),
+            "yaxis": _gap_axis(shown),
+            "hovermode": "closest",
+        },
+        height=300 + 20 * len(data),
+        caption="Whiskers span the lowest to the highest peer. A filled blue marker is "
+        "certified; open markers are conditional, heuristic or without a "
+        "certificate.",
+    )
+
+
+def _forget_gap_chart(shown: RetrainingGaps) -> Chart:
+    told = "; ".join(f"{gap.name} {_format_gap(shown, gap)}" for gap in shown.gaps)
+    return Chart(
+        name="forgotten",
+        title="Gap to retraining on the forget set",
+        alt=f"{shown.metric}: {told}.",
+        data=[
+            whiskers(gap, "x", at=k, place=k, hover=_hover(shown, gap))
+            for k, gap in enumerate(shown.gaps)
+        ],
+        layout={
+            "xaxis": _gap_axis(shown),
+            "yaxis": category_axis([gap.name for gap in shown.gaps]),
+            "showlegend": False,
+        },
+        height=max(300 + 20 * len(shown.gaps), 110 + 38 * len(shown.gaps)),
+        caption="Zero is the value of the model retrained without the forget set.",
+    )
+
+
+def _gap_axis(shown: RetrainingGaps) -> dict[str, Any]:
+    what = shown.metric.replace("-", " ")
+    title = f"{what},<br>{shown.unit}".removesuffix(",<br>")
+    return {"title": {"text": title}, "zeroline": True}
+
+
+def _hover(shown: RetrainingGaps, gap: PeerRange) -> str:
+    return f" ({CLAIM_WORDS[gap.claim]})<br>{shown.metric}: {_format_gap(shown, gap)}"
+
+
+def _format_gap(shown: RetrainingGaps, gap: PeerRange) -> str:
+    if math.isnan(gap.mean):
+        return "not measured"
+    sign, unit = ("+", " points") if shown.compared else ("", " %")
+    return f"{gap.mean:{sign}.3g}{unit if shown.percent else ''}"

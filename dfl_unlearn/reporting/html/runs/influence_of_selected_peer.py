@@ -1,0 +1,127 @@
+"""Report section on influence, with a selector for the source peer.
+
+The figures and text for every peer are generated here and embedded in compressed form;
+``peer.js`` only swaps them.
+"""
+
+import base64
+import json
+import zlib
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+import numpy as np
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn.reporting.html import wording
+from dfl_unlearn.reporting.html.document import Chart, chart, chart_row, data_script
+from dfl_unlearn.reporting.html.runs import influence, interactive_topology, training
+from dfl_unlearn.reporting.results.figures.influence_matrix import pairwise_influence
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+
+_TITLE = "Spread of influence"
+MEASURES = {
+    "exact": "Influence is the change in a model when these data are weighted slightly "
+    "more (the norm of the exact derivative), not the effect of removing them "
+    "entirely.",
+    "norm_bound": "Here, influence is an upper bound on the change in a model when "
+    "these data are weighted slightly more.",
+    "leave_out": "Here, influence is the distance between a peer's models trained "
+    "with and without these data.",
+    "mixing_power": "Here, influence is estimated from the mixing weights alone, "
+    "without using the data.",
+}
+
+
+def influence_section(view: ResultsView) -> Html:
+    """Return the section: peer selector, topology, and that peer's figures."""
+    own = view.influence()
+    if not np.isfinite(own.norms).all():
+        why = "Training diverged: the influence is not finite and cannot be drawn."
+        return h.section(_TITLE, h.tag("p", why))
+    of_peers: dict[int, str] = {}
+
+    def keep(trace: InfluenceTrace) -> None:
+        best = own if trace.source == own.source else trace
+        of_peers[trace.source] = _compress_peer_content(view, best)
+
+    pairs = None
+    if view.topology.n <= interactive_topology.MOST_SOURCES:
+        pairs = pairwise_influence(
+            view.run, own.rounds[interactive_topology.slider_rows(own)], keep
+        )
+    words = _peer_sentences(view, own)
+    heat, *curves = influence.influence_charts(view, own)
+    return h.section(
+        _TITLE,
+        _peer_selector(view, of_peers, own.source) if of_peers else Html(),
+        h.tag("p", words["reach"], id="reach", class_="lead", aria_live="polite"),
+        h.tag("p", words["spread"], id="spread", class_="soft small"),
+        chart(interactive_topology.network_chart(view, pairs)),
+        chart_row(*curves),
+        chart(heat),
+        data_script("of-peers", of_peers),
+    )
+
+
+def _peer_sentences(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, str]:
+    """Return the sentences about a peer, keyed by element id."""
+    n, who = view.topology.n, view.called(trace.source)
+    spread = (
+        f"A uniform share is 1/{n} of the influence. At the end of "
+        f"training, the influence of {who}'s data was spread over "
+        f"{trace.effective_spread()[-1]:.1f} of {n} peers; its distance from uniform "
+        f"was {trace.distance_to_uniform()[-1]:.3g} (0 is uniform, 1 is all at one "
+        f"peer). {MEASURES[trace.mode]}"
+    )
+    if not trace.norms[-1].any():
+        spread = (
+            f"At the end of training, no model was influenced by {who}'s data. "
+            f"{MEASURES[trace.mode]}"
+        )
+    if trace.source in interactive_topology.departed_peers(view):
+        spread += " This peer has left the network."
+    reach = replace(trace, labels=view.topology.labels).reach()
+    return {"reach": wording.as_sentence(str(reach)), "spread": spread}
+
+
+def _compress_peer_content(view: ResultsView, trace: InfluenceTrace) -> str:
+    """Return a source peer's figures and text as deflated, base64-encoded JSON."""
+    charts = (
+        *influence.influence_charts(view, trace),
+        *training.peer_training_charts(view, trace.source),
+    )
+    figures = [
+        interactive_topology.network_chart_texts(view, trace),
+        *map(_chart_fields, charts),
+    ]
+    content = {"words": _peer_sentences(view, trace), "figures": figures}
+    text = json.dumps(content, separators=(",", ":"), allow_nan=False)
+    return base64.b64encode(zlib.compress(text.encode())).decode()
+
+
+def _chart_fields(figure: Chart) -> dict[str, object]:
+    names = ("name", "title", "alt", "data", "layout", "extra")
+    return {name: getattr(figure, name) for name in names}
+
+
+def _peer_selector(view: ResultsView, peers: Iterable[int], first: int) -> Html:
+    options = (
+        h.tag(
+            "option",
+            view.called(peer),
+            value=str(peer),
+            **({"selected": ""} if peer == first else {}),
+        )
+        for peer in peers
+    )
+    return h.tag(
+        "div",
+        h.tag("label", "Show the influence of", for_="peer"),
+        # A selection restored by the browser would not match the figures shown.
+        h.tag("select", *options, id="peer", class_="peer", autocomplete="off"),
+        class_="controls chooser",
+        hidden="hidden",
+    )

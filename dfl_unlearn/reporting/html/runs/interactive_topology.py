@@ -1,0 +1,341 @@
+"""Interactive figure of the topology, with a round slider and selectable peers."""
+
+import base64
+from typing import Any
+
+import numpy as np
+from matplotlib.colors import to_hex
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn._core.peer_names import peer_labels
+from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
+from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
+from dfl_unlearn.reporting.plots.topology import node_positions
+from dfl_unlearn.reporting.results.figures.influence import (
+    InfluenceView,
+    influence_scale_floor,
+    log_spaced_trace_rows,
+)
+from dfl_unlearn.reporting.results.figures.influence_matrix import (
+    PairwiseInfluence,
+    first_arrival_rounds,
+)
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+
+MOST_FRAMES = 120
+MOST_SOURCES = 200
+_MOST_BYTES = 2_500_000  # for the fractions of all pairs, one byte each
+_MOST_LINKS = 5_000  # all edges are redrawn in every frame
+_MOST_NAMES = 32  # larger networks show names on hover only
+_LETTERS = 14
+_LEVELS = 254  # quantization levels per byte; 0 is exactly zero
+_BAND = 0.06  # part of the colour scale reserved for unreached peers
+_MEASURED = {
+    "exact": "the exact derivative of each model",
+    "norm_bound": "an upper bound for each model",
+    "mixing_power": "the mixing weights alone",
+    "leave_out": "retraining without the data",
+}
+
+
+def network_chart(view: InfluenceView, pairs: PairwiseInfluence | None) -> Chart:
+    """Return the topology coloured by influence; ``network.js`` animates it.
+
+    Fractions are quantized to one byte on a logarithmic scale, with a relative error of
+    at most 2.3 % for 1,000 peers; arrival rounds are exact. ``pairs`` holds the rounds
+    of ``slider_rows``; with None, only one source's influence is included.
+    """
+    network, trace = view.topology, view.influence()
+    n, source = network.n, trace.source
+    rows = slider_rows(trace)
+    spread = trace.effective_spread()
+    half = int((spread[rows] >= 0.5 * spread.max()).argmax())
+    extra: dict[str, Any] = {
+        "n": n,
+        "source": source,
+        "rounds": trace.rounds[rows].tolist(),
+        "start": half,
+        **share_decoding_params(n),
+        "own": encode_shares(trace.shares()[rows], n),
+        "ownArrival": _arrival_rounds_json(first_arrival_rounds(trace)),
+        "ownMeasured": _MEASURED[trace.mode],
+        "names": [view.called(peer) for peer in range(n)],
+    }
+    if pairs is not None:
+        extra |= {
+            "pairs": encode_shares(pairs.shares, n),
+            "pairsArrival": [_arrival_rounds_json(row) for row in pairs.arrival],
+            "pairsMeasured": _MEASURED[pairs.mode],
+        }
+    words, places = (
+        network_chart_texts(view, trace),
+        node_positions(network, source).round(4),
+    )
+    wide, high = (np.abs(places).max(axis=0) + 0.15).round(4).tolist()
+    return Chart(
+        name=words["name"],
+        title=words["title"],
+        alt=words["alt"],
+        data=_topology_plotly_traces(view, trace, places, int(rows[half])),
+        layout={
+            "xaxis": {"visible": False, "range": [-wide, wide]},
+            "yaxis": {
+                "visible": False,
+                "range": [-high, high],
+                "scaleanchor": "x",
+            },
+            "showlegend": False,
+            "margin": {"l": 5, "r": 5, "t": 5, "b": 5},
+            "hovermode": "closest",
+        },
+        height=480 if n <= 24 else 560,
+        caption=_caption(view, of_all=pairs is not None),
+        hook="network",
+        extra=extra,
+        controls=_controls(len(rows), of_all=pairs is not None),
+        below=h.tag("div", class_="peers"),
+    )
+
+
+def slider_rows(trace: InfluenceTrace) -> NDArray[np.int64]:
+    """Return the rows of a trace that the slider steps through."""
+    n = len(trace.hops)
+    room = max(2, _MOST_BYTES // n**2) if n <= MOST_SOURCES else MOST_FRAMES
+    return log_spaced_trace_rows(trace, min(MOST_FRAMES, room))
+
+
+def network_chart_texts(view: InfluenceView, trace: InfluenceTrace) -> dict[str, str]:
+    """Return the figure's id, title and alternative text for a source."""
+    title = f"Topology, coloured by the influence of {view.called(trace.source)}"
+    return {"name": "network", "title": title, "alt": _alt_text(view, trace)}
+
+
+def departed_peers(view: InfluenceView) -> set[int]:
+    """Return the peers that have left, before or through one of the requests."""
+    outcomes = view.outcomes if isinstance(view, ResultsView) else ()
+    leaving = (o.request for o in outcomes if o.request.departure == "leave")
+    return {*view.topology.left, *(peer for each in leaving for peer in each.peers)}
+
+
+def influence_colours(n: int) -> list[list[Any]]:
+    """Return plotly's colour stops for influence, from ``scale_floor`` to log10(1).
+
+    The first band is for peers that have not been reached.
+    """
+    stops = np.linspace(0, 1, 11)
+    # End the band below the lowest fraction, which rounding could push into it.
+    edge, empty = round(0.9 * _BAND, 4), "var(--unreached)"
+    first: list[list[Any]] = [[0, empty], [edge, empty], [edge, to_hex(INFLUENCE(0.0))]]
+    return first + [
+        [round(_BAND + (1 - _BAND) * float(x), 4), to_hex(INFLUENCE(float(x)))]
+        for x in stops
+    ]
+
+
+def influence_bar(n: int, **more: Any) -> dict[str, Any]:
+    """Return the colour bar of ``influence_colours``."""
+    ticks = [
+        t
+        for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5)
+        if t > 2 * influence_scale_floor(n)
+    ]
+    ticks = [t for t in ticks if abs(np.log10(t * n)) > 0.4]
+    nothing = scale_floor(n) * (1 - _BAND / 2)
+    return {
+        "tickvals": [nothing, *np.log10([*ticks, 1 / n]).round(4).tolist()],
+        "ticktext": ["none", *map(percent, ticks), f"uniform {percent(1 / n)}"],
+        "outlinewidth": 0.5,
+        "outlinecolor": "var(--soft)",
+        "thickness": 12,
+        **more,
+    }
+
+
+def scale_floor(n: int) -> float:
+    """Return the bottom of the colour scale, which represents exactly 0."""
+    return round(float(np.log10(influence_scale_floor(n))) / (1 - _BAND), 4)
+
+
+def colour_levels(shares: NDArray[np.float64], n: int) -> NDArray[np.float64]:
+    """Return the log10 of fractions for the colour scale; 0 maps to its bottom."""
+    logs = np.log10(np.maximum(shares, influence_scale_floor(n)))
+    return np.where(shares > 0, logs, scale_floor(n)).round(3)
+
+
+def share_decoding_params(n: int) -> dict[str, Any]:
+    """Return the parameters that the script needs to decode ``encode_shares``."""
+    return {"low": influence_scale_floor(n), "levels": _LEVELS, "band": scale_floor(n)}
+
+
+def encode_shares(shares: NDArray[np.float64], n: int) -> str:
+    """Encode fractions as base64, one byte each: 0 for 0, else a logarithmic level."""
+    low = influence_scale_floor(n)
+    logs = 1 - np.log(np.maximum(shares, low)) / np.log(low)
+    levels = np.where(shares > 0, 1 + np.rint(_LEVELS * logs), 0).astype(np.uint8)
+    return base64.b64encode(levels.tobytes()).decode()
+
+
+def _arrival_rounds_json(rounds: NDArray[np.float64]) -> list[int | None]:
+    return [int(r) if np.isfinite(r) else None for r in rounds]
+
+
+def _topology_plotly_traces(
+    view: InfluenceView, trace: InfluenceTrace, places: NDArray[np.float64], row: int
+) -> list[dict[str, Any]]:
+    network, n = view.topology, view.topology.n
+    shares = trace.shares()[row]
+    traces: list[dict[str, Any]] = []
+    if len(network.edges) <= _MOST_LINKS:
+        lines = np.full((len(network.edges), 3, 2), np.nan)
+        lines[:, :2] = places[network.edges]
+        flat = lines.reshape(-1, 2).astype(object)
+        flat[2::3] = None
+        traces.append(
+            {
+                "type": "scatter",
+                "mode": "lines",
+                "x": flat[:, 0].tolist(),
+                "y": flat[:, 1].tolist(),
+                "line": {
+                    "color": "var(--soft)",
+                    "width": float(np.clip(60 / max(len(lines), 1), 0.25, 1.2)),
+                },
+                "opacity": float(np.clip(400 / max(len(lines), 1), 0.15, 1)),
+                "hoverinfo": "skip",
+            }
+        )
+    size = float(np.clip(170 / np.sqrt(n), 5, 34))
+    left = departed_peers(view)
+    dots = {
+        "type": "scatter",
+        "name": "peers",
+        "mode": "markers+text" if n <= 64 else "markers",
+        "x": places[:, 0].tolist(),
+        "y": places[:, 1].tolist(),
+        "marker": {
+            "size": size,
+            "symbol": ["diamond" if i in left else "circle" for i in range(n)],
+            "color": colour_levels(shares, n).tolist(),
+            "cmin": scale_floor(n),
+            "cmax": 0,
+            "colorscale": influence_colours(n),
+            "line": {"color": "var(--rim)", "width": 0.7},
+            "colorbar": influence_bar(
+                n, orientation="h", y=0, yanchor="top", len=0.9, ticks="outside"
+            ),
+        },
+        "text": [str(i) for i in range(n)] if n <= 64 else None,
+        "textfont": {"size": 9 if n > 24 else 12},
+        "hovertemplate": "%{hovertext}<extra></extra>",
+    }
+    ring = {
+        "type": "scatter",
+        "name": "chosen",
+        "mode": "markers",
+        "x": [places[trace.source, 0]],
+        "y": [places[trace.source, 1]],
+        "marker": {
+            "size": size + 9,
+            "color": "rgba(0,0,0,0)",
+            "line": {"color": "var(--ink)", "width": 2.2},
+        },
+        "hoverinfo": "skip",
+    }
+    names = peer_labels(network.labels)
+    if any(names) and n <= _MOST_NAMES:
+        traces.append(
+            {
+                "type": "scatter",
+                "name": "names",
+                "mode": "markers+text",
+                "x": places[:, 0].tolist(),
+                "y": places[:, 1].tolist(),
+                "marker": {"size": size, "color": "rgba(0,0,0,0)"},  # offsets the names
+                "text": [escape_for_plotly(_truncate_name(name)) for name in names],
+                "textposition": "bottom center",
+                "textfont": {"size": 10, "color": "var(--ink)"},
+                "hoverinfo": "skip",
+            }
+        )
+    return [*traces, dots, ring]
+
+
+def _truncate_name(name: str) -> str:
+    return name if len(name) <= _LETTERS else f"{name[: _LETTERS - 1]}…"
+
+
+def _controls(count: int, *, of_all: bool) -> Html:
+    """Return the play button, slider and direction menu, which the script reveals."""
+    ways = [("out", "its influence on others"), ("in", "others' influence on it")]
+    if not of_all:
+        ways = ways[:1]
+    options = (h.tag("option", text, value=way) for way, text in ways)
+    slider = Html(
+        '<input type="range" class="round" min="0" step="1" '
+        f'max="{count - 1}" value="0" aria-label="round">'
+    )
+    return h.tag(
+        "div",
+        h.tag("button", "Play", class_="button play", type="button"),
+        slider,
+        h.tag(
+            "label",
+            "Colour by ",
+            h.tag("select", *options, class_="way", autocomplete="off"),
+        ),
+        h.tag("span", "", class_="now"),
+        class_="controls",
+        hidden="hidden",
+    )
+
+
+def _alt_text(view: InfluenceView, trace: InfluenceTrace) -> str:
+    """Return the figure's alternative text, with its key numbers."""
+    network, n = view.topology, view.topology.n
+    spread, front = trace.effective_spread(), trace.front(0.1)
+    first = int((spread > 0).argmax())
+    reached = np.isfinite(front)
+    words = (
+        f"A network of {n} peers and {len(network.edges):,} edges. The influence of "
+        f"{view.called(trace.source)} was spread over {spread[first]:.1f} peers after "
+        f"round {trace.rounds[first]} and over {spread[-1]:.1f} after round "
+        f"{trace.rounds[-1]}. "
+    )
+    if reached.all():
+        last = int(front.argmax())
+        return words + (
+            "The last peer to reach 10 % of the uniform share 1/N was "
+            f"{view.called(last)}, {trace.hops[last]} hops away, in round "
+            f"{front[last]:.0f}."
+        )
+    return words + (
+        f"{int(reached.sum())} of {n} peers reached 10 % of the uniform share 1/N."
+    )
+
+
+def _caption(view: InfluenceView, *, of_all: bool) -> str:
+    n, links = view.topology.n, len(view.topology.edges)
+    words = (
+        "The selected peer is circled. Unfilled peers have not received any message "
+        "that could carry its data; the scale is logarithmic. "
+    )
+    if departed_peers(view):
+        words += "A diamond is a peer that has left the network. "
+    if links > _MOST_LINKS:
+        words += f"The {links:,} edges are too many to draw. "
+    if of_all:
+        return words + (
+            "Click a peer, or select it above, to see whom it influenced and who "
+            "influenced it. Fractions have a relative rounding error of a few "
+            "percent."
+        )
+    if n <= MOST_SOURCES or not isinstance(view, ResultsView):
+        return words + "Click a peer to see how much influence reached it."
+    return words + (
+        f"With more than {MOST_SOURCES} peers, this report stores the influence of "
+        "only one; click a peer to see how much reached it. In Python, plot(run, "
+        "name, peer=...) shows any other."
+    )

@@ -1,0 +1,146 @@
+"""Interactive privacy-utility curves of a sweep: accuracy against epsilon."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from dfl_unlearn.evaluation.tables.metric_table import World
+from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
+from dfl_unlearn.reporting.html.plotly_traces import Trace, axis, reference_line
+from dfl_unlearn.reporting.html.sweeps.guarantee_markers import (
+    DASHES,
+    GREY,
+    INK,
+    LEGEND,
+    chart_with_menu,
+    error_bars,
+    format_guarantee,
+    format_over_seeds,
+    hover,
+    legend_name,
+    marker,
+    palette,
+    round_for_chart,
+    score_text,
+    sweep_layout,
+)
+from dfl_unlearn.reporting.results.figures.sweep_data import (
+    SummaryLine,
+    SweepCurve,
+    label_with_status,
+)
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+    PrivacyPanel,
+    plottable_panels,
+)
+
+_YARDSTICKS: tuple[tuple[World, str, str, bool | str], ...] = (
+    ("reference", INK, "dash", True),
+    ("before", GREY, "dot", "legendonly"),
+)
+
+
+def privacy_chart(panels: Sequence[PrivacyPanel]) -> Chart | None:
+    """Return the chart with a menu of settings; None with fewer than two epsilons."""
+    shown = plottable_panels(panels)
+    if not shown:
+        return None
+    colours = palette([curve.name for panel in shown for curve in panel.curves])
+    what = "Accuracy" if shown[0].metric == "test-accuracy" else "Test error"
+    return chart_with_menu(
+        "Setting",
+        [_panel_variant(panel, colours) for panel in shown],
+        name="privacy-utility",
+        title=f"{what} against epsilon",
+        height=420,
+        caption="Means over seeds; error bars are one standard deviation and are "
+        "omitted for a single seed. Curves are offset slightly where they would "
+        f"overlap. {LEGEND} Their epsilon is nominal. Protocols without an epsilon are "
+        "shown on the right. Click a name to hide it and rescale the axis.",
+    )
+
+
+def _panel_variant(panel: PrivacyPanel, colours: Mapping[str, str]) -> dict[str, Any]:
+    digits, ticks = (".1%", ".0%") if panel.unit == "fraction" else (".4g", "")
+    data = [
+        reference_line(series, colour, digits, dash)
+        | {"name": legend_name(series.name), "visible": visible}
+        for world, colour, dash, visible in _YARDSTICKS
+        for series in panel.reference_lines(world)
+    ]
+    for k, curve in enumerate(panel.curves):
+        aside = {"uid": f"curve{k}", "meta": {"aside": curve.aside if curve.x else 0}}
+        data.append(_trace(curve, colours[curve.name]) | aside)
+    exact = {"tickvals": panel.ticks, "ticktext": [f"{x:g}" for x in panel.ticks]}
+    layout = sweep_layout(
+        xaxis=axis("epsilon (smaller is stronger)", type="log", domain=[0, 1]),
+        yaxis=axis(panel.metric.replace("-", " "), tickformat=ticks),
+    )
+    layout["xaxis"] |= exact if panel.ticks else {"dtick": "D2"}
+    layout["legend"]["y"] = -0.3
+    if panel.name:  # for print, where the menu is hidden
+        layout["margin"]["t"] = 30
+        layout["title"] = {
+            "text": escape_for_plotly(panel.name),
+            "font": {"size": 12},
+            "x": 0.02,
+            "y": 0.99,
+            "yanchor": "top",
+        }
+    if not all(curve.x for curve in panel.curves):
+        layout["xaxis"]["domain"] = [0, 0.84]
+        layout["xaxis2"] = axis("no ε", type="category", domain=[0.88, 1])
+        layout["xaxis2"] |= {"showticklabels": False, "showgrid": False}
+    return {"name": panel.name, "data": data, "layout": layout, "alt": _alt_text(panel)}
+
+
+def _trace(curve: SweepCurve, colour: str) -> Trace:
+    status = curve.claims[0]
+    look, dash = marker(status, colour), DASHES.get(status, "dot")
+    return {
+        "type": "scatter",
+        "mode": "lines+markers" if curve.can_connect_points else "markers",
+        "name": legend_name(
+            label_with_status(curve.name, status, nominal=bool(curve.x))
+        ),
+        "x": [*map(round_for_chart, curve.x)]
+        or [escape_for_plotly(curve.name)] * len(curve.lines),
+        "xaxis": "x" if curve.x else "x2",
+        "y": [round_for_chart(value.mean) for value in curve.values],
+        "error_y": error_bars((value.spread for value in curve.values), look["color"]),
+        "marker": look,
+        "line": {"color": look["color"], "dash": dash, "width": 1.8},
+        "text": [_hover(curve.name, line) for line in curve.lines],
+        "hovertemplate": "%{text}<extra></extra>",
+    }
+
+
+def _hover(name: str, line: SummaryLine) -> str:
+    value = line.worlds["after"]
+    lacking = f"only {value.count} of {value.asked} seeds"
+    seeds = "" if value.count == value.asked else lacking
+    return hover(
+        name, format_over_seeds(value, line.unit), format_guarantee(line.claim), seeds
+    )
+
+
+def _alt_text(panel: PrivacyPanel) -> str:
+    """Return a panel's alternative text, with its key numbers."""
+
+    def score(line: SummaryLine) -> str:
+        return score_text(line.worlds["after"].mean, panel.unit)
+
+    words = []
+    for name, lines in panel.lines_by_protocol.items():
+        first, *rest = [
+            line for line in lines if line.claim.plottable_epsilon
+        ] or lines[:1]
+        ends = (
+            f"{score(e)} ({format_guarantee(e.claim)})" for e in (first, *rest[-1:])
+        )
+        words.append(f"{name}: {' to '.join(ends)}")
+    levels = panel.reference_lines("reference")
+    retrained = {score_text(y, panel.unit) for series in levels for y in series.y}
+    if retrained:
+        words.append(f"retrained: {' and '.join(sorted(retrained)[:4])}")
+    setting = f"With {panel.name}: " if panel.name else ""
+    return f"{setting}{'; '.join(words)}."

@@ -1,0 +1,162 @@
+"""Figure that compares protocols by utility, forgetting and cost."""
+
+from dataclasses import asdict
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
+from matplotlib.ticker import MaxNLocator
+
+from dfl_unlearn._core.stats import format_bytes, format_count
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.plots._style import GREY, INK, STATUS
+from dfl_unlearn.reporting.plots.paper.figure import (
+    Rows,
+    available_width,
+    keep_rows,
+    legend_below,
+    resize,
+)
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
+    font_scaled,
+    small_font_size,
+    wrapped_row_labels,
+)
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.figures.retraining_gap import (
+    RetrainingGaps,
+    retraining_gaps,
+)
+from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.view import ResultsView
+
+_HEIGHT = 0.58
+
+
+@plots.register("methods")
+def methods(view: ResultsView, figure: Figure) -> None:
+    """Protocols compared by test metric, forget-set metric and cost.
+
+    The first two panels show the difference from retraining, the third gradient
+    evaluations on a logarithmic scale. Whiskers span the lowest to the highest peer.
+    The fill shows the certificate's status; a heuristic result is grey and hatched.
+
+    Args:
+        view: The outcomes and their metrics.
+        figure: The figure to fill.
+
+    Raises:
+        MissingInputError: If there is no outcome to compare.
+    """
+    if not view.outcomes:
+        raise MissingInputError(
+            "methods: needs at least one outcome, got none; call unlearn first"
+        )
+    count = len(view.outcomes)
+    test = retraining_gaps(view, "test")
+    claims = [gap.claim for gap in test.gaps]
+    forget = retraining_gaps(view, "forget")
+    width, narrow = available_width(figure)
+    names, row = wrapped_row_labels(view.labels, (0.4 if narrow else 0.22) * width)
+    high = font_scaled(0.95) + count * max(row, font_scaled(0.32))
+    resize(figure, width, 3 * high if narrow else high)
+    down, across = (3, 1) if narrow else (1, 3)
+    panels = figure.subplots(down, across, sharey=True, squeeze=False).ravel()
+    kept, forgotten, work = panels
+    _draw_gaps(kept, test)
+    _draw_gaps(forgotten, forget)
+    _draw_costs(work, view, claims)
+    kept.set_yticks(range(count), names)
+    kept.set_ylim(count - 0.5, -0.5)
+    for axes in panels:
+        axes.tick_params(axis="y", length=0)
+        axes.spines["left"].set_visible(False)
+    shown = [claim for claim in STATUS if claim in claims]
+    legend_below(figure, [Patch(**STATUS[c], label=CLAIM_WORDS[c]) for c in shown])
+    keep_rows(figure, lambda: _frame_rows(view, test, forget))
+
+
+def _frame_rows(view: ResultsView, *panels: RetrainingGaps) -> Rows:
+    for shown in panels:
+        for gap, score, outcome in zip(
+            shown.gaps, shown.scores, view.outcomes, strict=True
+        ):
+            yield {
+                "metric": shown.metric,
+                **asdict(gap),
+                "unit": shown.unit,
+                "score": score,
+                "gradients": outcome.cost.gradient_evaluations,
+                "bytes": outcome.cost.payload_bytes,
+            }
+
+
+def _draw_gaps(axes: Axes, shown: RetrainingGaps) -> None:
+    """Draw one bar per outcome, annotated with its gap and its metric."""
+    reach = 0.5 if shown.percent and shown.compared else 1e-9
+    digits, unit = (".1f", " %") if shown.percent else (".3g", "")
+    for k, gap in enumerate(shown.gaps):
+        if np.isnan(gap.mean):
+            _annotate_right(axes, k, "not measured")
+            continue
+        axes.barh(k, gap.mean, height=_HEIGHT, linewidth=1, **STATUS[gap.claim])
+        axes.hlines(k, gap.low, gap.high, color=INK, linewidth=1.2, zorder=3)
+        text = f"{shown.scores[k]:{digits}}{unit}"
+        _annotate_right(
+            axes, k, f"{gap.mean:+{digits}}\n{text}" if shown.compared else text
+        )
+        reach = max(reach, -gap.low, gap.high)
+    axes.axvline(0, color=INK, linewidth=1)
+    axes.set_xlim(-1.1 * reach if shown.compared else 0, 1.1 * reach)
+    axes.xaxis.set_major_locator(MaxNLocator(nbins=4, steps=[1, 2, 5, 10]))
+    axes.locator_params(axis="x", nbins=5)
+    axes.grid(axis="x")
+    axes.set_xlabel(shown.unit, fontsize=small_font_size())
+    rows, score = shown.metric.replace("mse", "MSE").split("-", 1)
+    axes.set_title(f"{rows.capitalize()} {score}")
+
+
+def _draw_costs(axes: Axes, view: ResultsView, claims: list[str]) -> None:
+    """Draw gradient evaluations on a log axis, annotated with the bytes sent."""
+    counts = [outcome.cost.gradient_evaluations for outcome in view.outcomes]
+    known = [count for count in counts if count > 0] or [1]
+    floor = 10.0 ** np.floor(np.log10(min(known)) - 0.3)
+    for k, (outcome, count) in enumerate(zip(view.outcomes, counts, strict=True)):
+        if count:
+            axes.barh(
+                k,
+                count - floor,
+                left=floor,
+                height=_HEIGHT,
+                linewidth=1,
+                **STATUS[claims[k]],
+            )
+        _annotate_right(
+            axes,
+            k,
+            f"{format_count(count)}\n{format_bytes(outcome.cost.payload_bytes)} sent",
+        )
+    axes.set_xscale("log")
+    axes.set_xlim(floor, 1.3 * max(max(known), 10 * floor))
+    axes.xaxis.set_major_formatter(lambda value, _: format_count(value))
+    axes.minorticks_off()
+    axes.grid(axis="x")
+    axes.set_title("Cost")
+    axes.set_xlabel("gradient evaluations", fontsize=small_font_size())
+
+
+def _annotate_right(axes: Axes, row: int, text: str) -> None:
+    """Annotate a row at the right edge of a panel."""
+    axes.annotate(
+        text,
+        (1.0, row),
+        xycoords=("axes fraction", "data"),
+        xytext=(4, 0),
+        textcoords="offset points",
+        va="center",
+        fontsize=small_font_size(),
+        color=GREY if text == "not measured" else INK,
+        linespacing=1.1,
+        annotation_clip=False,
+    )

@@ -1,0 +1,114 @@
+"""Shared parts of sweep figures: curves with error bands, markers and axes."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
+from matplotlib.transforms import ScaledTranslation
+
+from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.reporting.plots._style import CURVES, GREY, INK, SHAPES, percent_axis
+from dfl_unlearn.reporting.plots.paper.figure import Rows
+from dfl_unlearn.reporting.plots.paper.text_wrapping import escape_long_label
+from dfl_unlearn.reporting.results.figures.sweep_data import BASELINES, SweepCurve
+from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS
+
+_PALETTE = (*CURVES, "#8c6d31", "#7f3c8d", INK)
+# Curves without a guarantee are all grey.
+_DASHES = ((2, 2), (0.8, 1.2), (4, 1, 1, 1), (1, 3), (3.5, 1))
+
+
+def colour_and_marker(number: int) -> tuple[str, str]:
+    """Return the colour and marker of the k-th curve or family."""
+    return _PALETTE[number % len(_PALETTE)], SHAPES[number % len(SHAPES)]
+
+
+def draw_curve(
+    axes: Axes, curve: SweepCurve, number: int, shift: float | None = None
+) -> Line2D:
+    """Draw a curve with one standard deviation, and return its legend handle.
+
+    With ``shift``, markers are offset by that amount and not joined by a line.
+    """
+    ink, shape = colour_and_marker(number)
+    claims, coloured = np.array(curve.claims), {"", *CLAIMED} & {*curve.claims}
+    ink, dashes = (
+        (ink, "-") if coloured else (GREY, (0, _DASHES[number % len(_DASHES)]))
+    )
+    if curve.name.startswith(BASELINES):
+        dashes = (0, (6, 2))
+    look: Any = {"color": ink, "linewidth": 1.3, "linestyle": dashes}
+    x = np.array(curve.x) + (shift or 0)
+    mean, spread = np.array([(v.mean, v.spread or 0) for v in curve.values]).T
+    if shift is None and curve.can_connect_points and len(x) > 1:
+        axes.plot(x, mean, zorder=2, **look)
+        low, high = mean - spread, mean + spread
+        if curve.band:
+            axes.fill_between(x, low, high, color=ink, alpha=0.13, lw=0)
+        else:
+            step = ScaledTranslation(curve.aside / 36, 0, axes.figure.dpi_scale_trans)
+            whiskers = axes.vlines(x, low, high, color=ink, linewidth=0.9)
+            whiskers.set_transform(axes.transData + step)
+    else:
+        look["linestyle"] = ""
+        axes.errorbar(x, mean, spread, elinewidth=0.9, **look)
+    for claim in dict.fromkeys(curve.claims):
+        at = claims == claim
+        axes.plot(
+            x[at], mean[at], ls="", zorder=3, **status_marker_style(claim, ink, shape)
+        )
+    key = status_marker_style(min(curve.claims, key=("", *CLAIMS).index), ink, shape)
+    return Line2D([], [], label=escape_long_label(curve.name), **look, **key)
+
+
+def status_marker_style(claim: str, ink: str, shape: str) -> dict[str, Any]:
+    """Return the marker style of a certificate's status."""
+    return {
+        "marker": "x" if claim in ("heuristic", "pending") else shape,
+        "markersize": 4.6,
+        "markeredgewidth": 1.1,
+        "markerfacecolor": ink if claim in ("", "exact", "certified") else "white",
+        "markeredgecolor": ink if claim in ("", *CLAIMED) else GREY,
+    }
+
+
+def curve_rows(curves: Iterable[SweepCurve], **same: object) -> Rows:
+    """Yield one row per point; ``epsilon`` is empty without a guarantee."""
+    for curve in curves:
+        for line, value, claim in zip(
+            curve.lines, curve.values, curve.claims, strict=True
+        ):
+            yield {
+                **same,
+                "series": curve.name,
+                **line.setting,
+                "metric": line.metric,
+                "mean": value.mean,
+                "spread": value.spread,
+                "seeds": value.count,
+                "claim": claim,
+                "epsilon": line.claim.epsilon if claim else None,
+                "nominal_epsilon": line.claim.nominal if claim else None,
+            }
+
+
+def format_seed_count(curves: Iterable[SweepCurve]) -> str:
+    """Format the number of seeds behind the curves."""
+    counts = [value.count for curve in curves for value in curve.values]
+    low, high = min(counts), max(counts)
+    if low == high:
+        return f"{low} seed{'' if low == 1 else 's'}"
+    return f"{low} to {high} seeds"
+
+
+def format_value_axis(axes: Axes, metric: str, unit: str) -> None:
+    """Label a panel's vertical axis and show fractions as percentages."""
+    words = metric.replace("-", " ")
+    if unit == "fraction":
+        percent_axis(axes)
+    elif unit and unit not in words:
+        words = f"{words}, {unit}"
+    axes.set_ylabel(escape_long_label(words))
+    axes.grid(axis="y")

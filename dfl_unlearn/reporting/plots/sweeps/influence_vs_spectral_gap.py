@@ -1,0 +1,121 @@
+"""Figure of influence propagation against the spectral gap of a sweep's topologies."""
+
+from typing import Any
+
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.plots._style import COLUMN, GREY, TWO_COLUMNS, log_axis
+from dfl_unlearn.reporting.plots.paper.figure import (
+    Rows,
+    available_width,
+    keep_rows,
+    legend_below,
+    resize,
+)
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
+    escape_long_label,
+    font_scaled,
+    small_font_size,
+)
+from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
+    colour_and_marker,
+    format_value_axis,
+)
+from dfl_unlearn.reporting.results.figures.series import spans_magnitudes
+from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines
+from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
+    GapPanel,
+    spectral_gap_panels,
+)
+from dfl_unlearn.reporting.results.sweep import SweepView
+
+_AXES = {
+    "rounds": "rounds until influence arrives",
+    "peers": "peers holding the influence",
+}
+
+
+def front_against_gap(view: SweepView, figure: Figure) -> None:
+    """Draw front time and effective spread against the topology's spectral gap.
+
+    Each marker is a topology: colour and shape show its family, size its number of
+    peers. Spearman's rank correlation is shown for four or more topologies. Sweep
+    points that share a topology count once. A topology without a value in every seed,
+    e.g. because influence did not arrive in time, is omitted.
+
+    Raises:
+        MissingInputError: Unless there are two or more topologies with
+            ``spectral-gap``, and ``front-time`` or ``effective-spread``.
+    """
+    panels = spectral_gap_panels(SweepLines(view))
+    networks = len(panels[0].points) + panels[0].left_out if panels else 0
+    if networks < 2:
+        raise MissingInputError(
+            "front-against-gap: needs spectral-gap and either front-time or "
+            f"effective-spread for at least two topologies, got {networks}; list "
+            "these metrics under evaluation.metrics"
+        )
+    width, narrow = available_width(figure, TWO_COLUMNS if len(panels) > 1 else COLUMN)
+    down = len(panels) if narrow else 1
+    resize(figure, width, font_scaled(2.5 if narrow else 2.9) * down)
+    points = [point for panel in panels for point in panel.points]
+    families = list(dict.fromkeys(point.family for point in points))
+    sizes = sorted({point.peers for point in points})
+
+    def mark(family: str | None, peers: float) -> dict[str, Any]:
+        ink, shape = (
+            (GREY, "o") if family is None else colour_and_marker(families.index(family))
+        )
+        size = 4 + 5 * (peers / max(1, *sizes)) ** 0.5
+        return {"linestyle": "", "color": ink, "marker": shape, "markersize": size}
+
+    for k, panel in enumerate(panels):
+        axes = figure.add_subplot(down, len(panels) // down, k + 1)
+        for point in panel.points:
+            x, y = point.gap, point.value
+            look = mark(point.family, point.peers) | {"mec": "white", "mew": 0.6}
+            axes.errorbar(x.mean, y.mean, y.spread, x.spread, elinewidth=0.7, **look)
+        if spans_magnitudes([point.gap.mean for point in points]):
+            log_axis(axes, "x", "{:g}".format)
+        if spans_magnitudes([point.value.mean for point in panel.points]):
+            log_axis(axes, "y", "{:g}".format)
+        axes.set_xlabel("spectral gap (larger mixes faster)")
+        format_value_axis(axes, _AXES[panel.unit], "")
+        axes.set_title(
+            _format_correlations(panel), fontsize=small_font_size(), fontweight="normal"
+        )
+    few = sizes[-1] / 25
+    handles = [
+        Line2D([], [], label=escape_long_label(f), **mark(f, few)) for f in families
+    ]
+    handles += [Line2D([], [], label=f"N = {n}", **mark(None, n)) for n in sizes]
+    legend_below(figure, handles)
+    keep_rows(figure, lambda: (row for panel in panels for row in _frame_rows(panel)))
+
+
+def _frame_rows(panel: GapPanel) -> Rows:
+    for point in panel.points:
+        yield {
+            "metric": panel.name,
+            "family": point.family,
+            "peers": point.peers,
+            "gap": point.gap.mean,
+            "gap_spread": point.gap.spread,
+            "mean": point.value.mean,
+            "spread": point.value.spread,
+            "seeds": point.value.count,
+        }
+
+
+def _format_correlations(panel: GapPanel) -> str:
+    rank = "?" if panel.correlation is None else f"{panel.correlation:.2f}"
+    words = [f"rank correlation {rank} ({len(panel.points)} topologies)"]
+    if panel.left_out:
+        words.append(f"omitted: {panel.left_out} without a value in every seed")
+    if panel.by_size:
+        parts = [f"{rank:.2f} (N={n})" for n, rank in panel.by_size.items()]
+        pairs = (", ".join(parts[k : k + 2]) for k in range(0, len(parts), 2))
+        words.append("at equal size: " + ",\n".join(pairs))
+    return "\n".join(words)

@@ -1,0 +1,145 @@
+"""Privacy-utility figure of a sweep."""
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.ticker import NullLocator
+
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS, log_axis
+from dfl_unlearn.reporting.plots.paper.figure import (
+    Rows,
+    add_title,
+    available_width,
+    keep_rows,
+    legend_below,
+    resize,
+)
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
+    escape_long_label,
+    font_scaled,
+    small_font_size,
+)
+from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
+    colour_and_marker,
+    curve_rows,
+    draw_curve,
+    format_seed_count,
+    format_value_axis,
+    status_marker_style,
+)
+from dfl_unlearn.reporting.results.figures.series import series_rows
+from dfl_unlearn.reporting.results.figures.sweep_data import (
+    UTILITY,
+    SweepCurve,
+    SweepLines,
+    label_with_status,
+)
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+    PrivacyPanel,
+    plottable_panels,
+    privacy_panels,
+)
+from dfl_unlearn.reporting.results.sweep import SweepView
+
+_DASHES = ((5, 2), (6, 2, 1, 2), (2.5, 1.5), (10, 2))  # for retrained models
+
+
+def privacy_utility(view: SweepView, figure: Figure) -> None:
+    """Draw test accuracy (or MSE, or loss) against epsilon for each protocol.
+
+    Epsilon is the largest over the seeds' certificates. Heuristic results are drawn in
+    grey at their nominal epsilon; a protocol without an epsilon is a dotted horizontal
+    line. An axis that changes the results at a fixed epsilon gets one panel per value,
+    each with its own original and retrained accuracy. Private training (``dp-gossip``)
+    has long dashes.
+
+    Raises:
+        MissingInputError: If no setting of the sweep has two values of epsilon.
+    """
+    measured = privacy_panels(SweepLines(view))
+    if not measured:
+        raise MissingInputError(
+            f"sweep: needs one of the metrics {' and '.join(UTILITY)}, got no value "
+            "from a complete case; run the sweep, or add one of these metrics"
+        )
+    panels = plottable_panels(measured)
+    if not panels:
+        raise MissingInputError(
+            "privacy-utility: needs outcomes with at least two values of epsilon, got "
+            f"{max(len(p.epsilons) for p in measured)}; sweep over the epsilon of a "
+            "protocol"
+        )
+    curves = [curve for panel in panels for curve in panel.curves]
+    protocols = list(dict.fromkeys(curve.name for curve in curves))
+    retrained = [
+        *dict.fromkeys(s.name for p in panels for s in p.reference_lines("reference"))
+    ]
+    width, narrow = available_width(figure, TWO_COLUMNS)
+    columns = 1 if narrow else min(len(panels), 2)
+    down, keys, axes = -(-len(panels) // columns), {}, None
+    for k, panel in enumerate(panels):
+        axes = figure.add_subplot(down, columns, k + 1, sharey=axes)
+        for curve in panel.curves:
+            draw = draw_curve if curve.x else _draw_no_epsilon_lines
+            key = draw(axes, curve, protocols.index(curve.name))
+            key.set_label(_legend_name(curve))
+            keys[f"{curve.name} {key.get_label()}"] = key
+        for series in panel.reference_lines("reference"):
+            (key,) = axes.plot(series.x, series.y, color=INK, linewidth=1, zorder=1)
+            key.set_dashes(_DASHES[retrained.index(series.name) % len(_DASHES)])
+            key.set_label(escape_long_label(series.name))
+            keys[series.name] = key
+        for series in panel.reference_lines("before"):
+            (keys["before"],) = axes.plot(series.x, series.y, label="before")
+            keys["before"].set(color=GREY, linewidth=0.6, zorder=0.9)
+        _label_axes(axes, panel)
+    resize(figure, width, font_scaled(2.4) * down)
+    score = panels[0].metric.replace("-", " ").capitalize()
+    add_title(figure, f"{score} against epsilon ({format_seed_count(curves)})")
+    legend_below(figure, list(keys.values()))
+    keep_rows(figure, lambda: (row for panel in panels for row in _frame_rows(panel)))
+
+
+def _frame_rows(panel: PrivacyPanel) -> Rows:
+    yield from curve_rows(panel.curves, panel=panel.name)
+    yardsticks = (*panel.reference_lines("reference"), *panel.reference_lines("before"))
+    same = {"panel": panel.name, "metric": panel.metric, "claim": ""}
+    yield from series_rows(yardsticks, "drawn_at", "mean", **same)
+
+
+def _legend_name(curve: SweepCurve) -> str:
+    name, status = escape_long_label(curve.name), curve.claims[0]
+    if status in ("exact", "certified"):  # no caption explains the markers here
+        return f"{name} ({status})"
+    return label_with_status(
+        name if curve.x else f"{name}, no ε", status, nominal=bool(curve.x)
+    )
+
+
+def _draw_no_epsilon_lines(axes: Axes, curve: SweepCurve, number: int) -> Line2D:
+    """Draw results without an epsilon as horizontal lines."""
+    mark = status_marker_style(curve.claims[0], *colour_and_marker(number))
+    mark |= {"color": mark["markeredgecolor"], "lw": 1.1, "ls": (0, (1, 2))}
+    end = min(0.96 + 0.015 * curve.aside, 0.995)
+    for value in curve.values:
+        line = axes.axhline(value.mean, xmax=end, markevery=[1], **mark)
+        low, high = (value.mean + side * (value.spread or 0) for side in (-1, 1))
+        if curve.band:
+            axes.axhspan(low, high, color=mark["color"], alpha=0.1, linewidth=0)
+        else:
+            across = axes.get_yaxis_transform()
+            axes.vlines(end, low, high, color=mark["color"], lw=0.9, transform=across)
+    return line
+
+
+def _label_axes(axes: Axes, panel: PrivacyPanel) -> None:
+    axes.set_xlim(panel.epsilons[0] / 1.3, panel.epsilons[-1] * 1.3)
+    log_axis(axes, "x", "{:g}".format)
+    if panel.ticks:
+        axes.set_xticks(panel.ticks)
+        axes.xaxis.set_minor_locator(NullLocator())
+    axes.set_xlabel("epsilon of the certificate")
+    format_value_axis(axes, panel.metric, panel.unit)
+    setting = "\n".join(escape_long_label(part) for part in panel.name.split(", "))
+    axes.set_title(setting, fontsize=small_font_size(), fontweight="normal")

@@ -1,0 +1,399 @@
+"""A sweep's summary for figures: one line per point, protocol, request and metric.
+
+The numbers come from ``SweepView.summary``. A line holds a metric's values for the
+original, unlearned and retrained model, and one guarantee merged over the seeds.
+"""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, World
+from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figures.sweep_labels import axis_display_names
+from dfl_unlearn.reporting.results.sweep import Attempt, Case, SweepView
+from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS, NO_CLAIM
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+UTILITY = ("test-accuracy", "test-mse", "test-loss")
+"""Utility metrics for classification and regression."""
+BASELINES = ("dp-gossip",)
+"""Protocols that train with differential privacy instead of unlearning."""
+
+Place = tuple[Any, ...]
+"""A point of the sweep: one string or number per displayed axis."""
+Group = tuple[Place, str, str]
+"""Point, protocol, request."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SeedStatistics:
+    """Statistics of a quantity over the seeds of a point.
+
+    Attributes:
+        mean: Mean over the seeds, or the maximum for a bound such as epsilon.
+        spread: Sample standard deviation; None for fewer than two seeds.
+        worst: Value of the worst seed, or None.
+        count: Number of seeds with a finite value.
+        asked: Number of seeds requested.
+        peer_spread: Standard deviation over the peers, mean over the seeds, or None.
+        peer_worst: Value of the worst peer over all seeds, or None.
+    """
+
+    mean: float
+    spread: float | None
+    worst: float | None
+    count: int
+    asked: int
+    peer_spread: float | None
+    peer_worst: float | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class CombinedGuarantee:
+    """The combined guarantee of the certificates of a point's seeds.
+
+    Attributes:
+        status: The weakest status over the seeds.
+        epsilon: The largest epsilon if every seed guarantees one, else None.
+        nominal: The largest nominal epsilon; None if there is a guarantee or no
+            certificate.
+        scopes: All adversary scopes that occur.
+        reasons: The distinct reasons why the status is not stronger.
+    """
+
+    status: str
+    epsilon: float | None
+    nominal: float | None
+    scopes: tuple[str, ...]
+    reasons: tuple[str, ...]
+
+    @property
+    def holds(self) -> bool:
+        """Whether the status is a guarantee."""
+        return self.status in CLAIMED
+
+    @property
+    def plottable_epsilon(self) -> float | None:
+        """Its coordinate on an epsilon axis; None if absent, zero or infinite."""
+        found = self.epsilon if self.epsilon is not None else self.nominal
+        return found if found is not None and 0 < found < math.inf else None
+
+
+@dataclass(frozen=True, kw_only=True)
+class SummaryLine:
+    """One metric of one protocol at one point: before, after and retrained.
+
+    Attributes:
+        group: Point, protocol and request.
+        setting: The same as a mapping: ``sweep``, the axes, ``protocol``, ``request``.
+        claim: The guarantee after the request.
+        metric: Registered name.
+        set: The data it is measured on, or "".
+        unit: Unit of the values.
+        worlds: The values under ``before``, ``after`` and ``reference``, if present.
+        note: Why values are withheld, or "".
+    """
+
+    group: Group
+    setting: Mapping[str, Any]
+    claim: CombinedGuarantee
+    metric: str
+    set: str
+    unit: str
+    worlds: Mapping[World, SeedStatistics]
+    note: str
+
+    @property
+    def after(self) -> SeedStatistics | None:
+        """The value after the request."""
+        return self.worlds.get("after")
+
+
+@dataclass(frozen=True)
+class SweepCurve:
+    """Summary lines at the coordinates ``x``, which is empty if they have none.
+
+    ``band`` says whether the standard deviation may be drawn as a band. Otherwise it is
+    drawn as whiskers, offset by ``aside`` whisker widths to avoid overlap.
+    """
+
+    name: str
+    x: tuple[float, ...]
+    lines: tuple[SummaryLine, ...]
+    world: World = "after"
+    band: bool = True
+    aside: float = 0.0
+
+    @property
+    def values(self) -> list[SeedStatistics]:
+        """One value per line."""
+        return [line.worlds[self.world] for line in self.lines]
+
+    @property
+    def claims(self) -> list[str]:
+        """One status per line; "" for the original and the retrained model."""
+        after = self.world == "after"
+        return [line.claim.status if after else "" for line in self.lines]
+
+    @property
+    def can_connect_points(self) -> bool:
+        """Whether the points may be joined by a line: all coordinates differ."""
+        return len(set(self.x)) == len(self.lines)
+
+
+@dataclass(frozen=True, eq=False)
+class SweepLines:
+    """A sweep's summary, organized for figures and the HTML report."""
+
+    view: SweepView
+
+    @cached_property
+    def axes(self) -> tuple[str, ...]:
+        """The varied axes, preceded by ``sweep`` if several sweeps were joined."""
+        several = len({case.sweep for case in self.view.cases}) > 1
+        return (*(("sweep",) if several else ()), *self.view.axes)
+
+    @cached_property
+    def axis_names(self) -> tuple[str, ...]:
+        """Display names of the axes."""
+        return axis_display_names(self.axes, self.view.plans)
+
+    def axis_name(self, axis: str) -> str:
+        """Return the display name of an axis."""
+        return dict(zip(self.axes, self.axis_names, strict=True)).get(axis, axis)
+
+    @cached_property
+    def points_by_case(self) -> Mapping[str, Place]:
+        """The point of each case, by case name."""
+        frame = self.view.case_frame.assign(sweep=self.view.sweeps)
+        return dict(
+            zip(frame["case"].tolist(), self._points_of_rows(frame), strict=True)
+        )
+
+    def case_texts(self, case: Case) -> list[str]:
+        """Return a case's table cells: its sweep, if joined, and its point."""
+        place = self.points_by_case[case.name]
+        if self.axes[:1] == ("sweep",):
+            place = (case.sweep, *place[1:])
+        return [cell_text(value) for value in place]
+
+    @cached_property
+    def places(self) -> tuple[Place, ...]:
+        """The points with a complete case, in the order of the cases."""
+        done = (case.name for case in self.view.cases if case.status == "done")
+        return tuple(dict.fromkeys(self.points_by_case[name] for name in done))
+
+    @cached_property
+    def lines(self) -> tuple[SummaryLine, ...]:
+        """All lines, in the order of the summary."""
+        frame = self.view.summary()
+        columns = {name: frame[name].tolist() for name in frame.columns}
+        found: dict[tuple[Any, ...], dict[World, SeedStatistics]] = {}
+        notes: dict[tuple[Any, ...], str] = {}
+        for k, place in enumerate(self._points_of_rows(frame)):
+            group = (place, columns["protocol"][k], columns["request"][k])
+            names = (columns["metric"][k], columns["set"][k], columns["unit"][k])
+            worlds = found.setdefault((group, *names), {})
+            if columns["note"][k]:
+                notes[group, *names] = columns["note"][k]
+            value = _seed_statistics(
+                {name: column[k] for name, column in columns.items()}
+            )
+            if value is not None:
+                worlds[columns["world"][k]] = value
+        return tuple(
+            SummaryLine(
+                group=key[0],
+                setting=self._setting(*key[0]),
+                claim=self.claim(key[0]),
+                metric=key[1],
+                set=key[2],
+                unit=key[3],
+                worlds={world: worlds[world] for world in WORLDS if world in worlds},
+                note=notes.get(key, ""),
+            )
+            for key, worlds in found.items()
+        )
+
+    def lines_for_metric(self, metric: str) -> tuple[SummaryLine, ...]:
+        """Return the lines that have a value of a metric."""
+        return tuple(
+            line for line in self.lines if line.metric == metric and line.worlds
+        )
+
+    @cached_property
+    def accuracy(self) -> tuple[SummaryLine, ...]:
+        """The lines of test accuracy; empty for a regression."""
+        return self.lines_for_metric("test-accuracy")
+
+    @cached_property
+    def claims(self) -> Mapping[Group, CombinedGuarantee]:
+        """The guarantee for each point, protocol and request."""
+        groups: dict[Group, list[Attempt]] = {}
+        for name, attempts in self.view.attempts.items():
+            for attempt in attempts:
+                group = (self.points_by_case[name], attempt.name, attempt.request)
+                groups.setdefault(group, []).append(attempt)
+        return {
+            group: _combine_guarantees(attempts) for group, attempts in groups.items()
+        }
+
+    def claim(self, group: Group) -> CombinedGuarantee:
+        """Return the guarantee for a point, protocol and request."""
+        return self.claims.get(group, _NOTHING)
+
+    def _setting(self, place: Place, protocol: str, request: str) -> dict[str, Any]:
+        fixed = {"sweep": self.view.name, "protocol": protocol, "request": request}
+        return fixed | dict(zip(self.axes, place, strict=True))
+
+    def _points_of_rows(self, frame: "pd.DataFrame") -> list[Place]:
+        """Return the point of every row of a frame with the axes as columns."""
+        columns = [map(_builtin_axis_value, frame[axis].tolist()) for axis in self.axes]
+        return list(zip(*columns, strict=True)) if columns else [()] * len(frame)
+
+    @cached_property
+    def networks(self) -> Mapping[Place, tuple[str, int]]:
+        """The topology family and number of peers at each point."""
+        frame = self.view.networks
+        families = zip(frame["family"], frame["peers"].tolist(), strict=True)
+        return dict(zip(self._points_of_rows(frame), families, strict=True))
+
+    @cached_property
+    def retraining_gaps(self) -> Mapping[Group, tuple[float, float | None, int]]:
+        """Gap in test accuracy to the retrained model, as a fraction.
+
+        Each value holds the mean of the per-seed absolute differences, their sample
+        standard deviation (None for fewer than two seeds), and the number of seeds.
+        """
+        frame = self.view.frame
+        frame = frame[(frame["metric"] == "test-accuracy") & (frame["peer"] == NETWORK)]
+        spread = frame.pivot_table(
+            index=["case", "protocol", "request"],
+            columns="world",
+            values="value",
+            aggfunc="first",
+            sort=False,
+        )
+        if not {"after", "reference"} <= set(spread.columns):
+            return {}
+        away = (spread["after"] - spread["reference"]).abs().dropna()
+        groups: dict[Group, list[float]] = {}
+        for (case, protocol, request), value in away.items():
+            group = (self.points_by_case[case], protocol, request)
+            groups.setdefault(group, []).append(float(value))
+        return {
+            group: (
+                float(np.mean(values)),
+                float(np.std(values, ddof=1)) if len(values) > 1 else None,
+                len(values),
+            )
+            for group, values in groups.items()
+        }
+
+    def format_point(self, place: Place) -> str:
+        """Format a point as ``axis = value`` pairs."""
+        return format_axis_values(self.axis_names, place)
+
+
+_NOTHING = CombinedGuarantee(
+    status=NO_CLAIM, epsilon=None, nominal=None, scopes=(), reasons=()
+)
+
+
+def avoid_band_overlap(curves: Sequence[SweepCurve]) -> tuple[SweepCurve, ...]:
+    """Switch a panel's curves to whiskers if any two error bands could overlap."""
+    spans = sorted(
+        (
+            min(value.mean - (value.spread or 0) for value in curve.values),
+            max(value.mean + (value.spread or 0) for value in curve.values),
+        )
+        for curve in curves
+        if any(value.spread for value in curve.values)
+    )
+    if all(below[1] < above[0] for below, above in pairwise(spans)):
+        return tuple(curves)
+    apart = []
+    for curve in curves:
+        names = [*dict.fromkeys(c.name for c in curves if bool(c.x) == bool(curve.x))]
+        aside = names.index(curve.name) - (len(names) - 1) / 2
+        apart.append(replace(curve, band=False, aside=aside))
+    return tuple(apart)
+
+
+def label_with_status(protocol: str, status: str, nominal: bool = False) -> str:
+    """Return a legend label, with the status unless it is certified or exact."""
+    if status in ("exact", "certified"):
+        return protocol
+    caveat = ", nominal ε" if nominal and status not in CLAIMED else ""
+    return f"{protocol} ({CLAIM_WORDS[status]}{caveat})"
+
+
+def format_axis_values(names: Iterable[str], values: Iterable[object]) -> str:
+    """Format ``axis = value`` pairs, skipping axes that a joined sweep lacks."""
+    return ", ".join(
+        f"{name} = {cell_text(value)}"
+        for name, value in zip(names, values, strict=True)
+        if value != ""
+    )
+
+
+def cell_text(value: object) -> str:
+    """Return an axis value as text."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def _combine_guarantees(attempts: Sequence[Attempt]) -> CombinedGuarantee:
+    certificates = [a.certificate for a in attempts if a.certificate is not None]
+    status = min((attempt.claim for attempt in attempts), key=CLAIMS.index)
+    epsilons = [c.epsilon for c in certificates if c.epsilon is not None]
+    claimed = status != NO_CLAIM and len(epsilons) == len(attempts)
+    nominal = [
+        value
+        for c in certificates
+        for value in (c.epsilon, c.nominal_epsilon)
+        if value is not None
+    ]
+    return CombinedGuarantee(
+        status=status,
+        epsilon=max(epsilons) if claimed else None,
+        nominal=max(nominal) if nominal and not claimed else None,
+        scopes=tuple(dict.fromkeys(c.scope for c in certificates)),
+        reasons=tuple(dict.fromkeys(r for c in certificates for r in c.reasons)),
+    )
+
+
+def _seed_statistics(row: Mapping[str, Any]) -> SeedStatistics | None:
+    mean = _finite_or_none(row["mean"])
+    if mean is None:
+        return None
+    return SeedStatistics(
+        mean=mean,
+        spread=_finite_or_none(row["spread"]),
+        worst=_finite_or_none(row["worst"]),
+        count=int(row["count"]),
+        asked=int(row["asked"]),
+        peer_spread=_finite_or_none(row["peer_spread"]),
+        peer_worst=_finite_or_none(row["peer_worst"]),
+    )
+
+
+def _finite_or_none(value: Any) -> float | None:
+    return float(value) if value is not None and math.isfinite(value) else None
+
+
+def _builtin_axis_value(value: Any) -> Any:
+    """Convert a frame's axis value to a built-in type; missing values become ""."""
+    if value is None or (isinstance(value, float) and math.isnan(value)):
+        return ""
+    return value.item() if hasattr(value, "item") else value

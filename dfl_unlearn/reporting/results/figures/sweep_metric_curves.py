@@ -1,0 +1,198 @@
+"""Figure data for a sweep's metric along one axis or over two."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import numpy as np
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.evaluation.tables.metric_table import World
+from dfl_unlearn.reporting.results.figures.series import Floats, Series
+from dfl_unlearn.reporting.results.figures.sweep_data import (
+    BASELINES,
+    SummaryLine,
+    SweepCurve,
+    SweepLines,
+    avoid_band_overlap,
+    cell_text,
+)
+
+Where = Mapping[str, Any] | None
+"""Maps an axis to the single value to show."""
+_PREFERRED: tuple[World, ...] = ("after", "before", "reference")
+
+
+@dataclass(frozen=True)
+class AxisScale:
+    """An axis's ordered values, their spacing, and its display name."""
+
+    values: tuple[Any, ...]
+    kind: Literal["log", "linear", "names"]
+    name: str = ""
+
+    def coordinate_of(self, value: Any) -> float:
+        """Return the coordinate of a value."""
+        return float(self.values.index(value) if self.kind == "names" else value)
+
+
+@dataclass(frozen=True)
+class AxisCurves:
+    """A metric along an axis; ``retrained`` is None unless all curves share it."""
+
+    scale: AxisScale
+    curves: tuple[SweepCurve, ...]
+    retrained: Series | None
+
+
+@dataclass(frozen=True, eq=False)
+class HeatGrids:
+    """A metric over two axes: a named grid of means ``(up, across)``, or NaN."""
+
+    across: AxisScale
+    up: AxisScale
+    unit: str
+    grids: Mapping[str, Floats]
+
+
+def choose_scale(values: Iterable[Any], name: str = "") -> AxisScale:
+    """Choose a scale: logarithmic if ratios are more even than differences."""
+    distinct = tuple(dict.fromkeys(values))
+    if any(isinstance(v, bool) or not isinstance(v, int | float) for v in distinct):
+        return AxisScale(distinct, "names", name)
+    numbers = np.array(sorted(distinct), dtype=np.float64)
+    ratios = len(numbers) > 2 and numbers[0] > 0
+    log = ratios and _unevenness(np.log(numbers)) < _unevenness(numbers)
+    return AxisScale(tuple(sorted(distinct)), "log" if log else "linear", name)
+
+
+def axis_curves(sweep: SweepLines, metric: str, axis: str, where: Where) -> AxisCurves:
+    """Return a curve per protocol, split by the axes that distinguish its points."""
+    world, lines = _select_lines(sweep, metric, [axis], where)
+    lines = [line for line in lines if world in line.worlds]
+    scale = _axis_scale(sweep, lines, axis)
+
+    def place(line: SummaryLine) -> float:
+        return scale.coordinate_of(line.setting[axis])
+
+    curves = []
+    for name, part in _split_into_curves(
+        sweep, lines, world, [axis], ("sweep", "request", *sweep.view.axes)
+    ):
+        part.sort(key=place)
+        curves.append(SweepCurve(name, tuple(map(place, part)), tuple(part), world))
+    means: dict[float, float] = {}
+    if world == "after" and len(curves) == len({line.group[1] for line in lines}):
+        plain = [line for line in lines if not line.group[1].startswith(BASELINES)]
+        plain = [line for line in plain if "reference" in line.worlds]
+        first = min((line.group[1] for line in plain), default="")
+        means = {
+            place(p): p.worlds["reference"].mean for p in plain if p.group[1] == first
+        }
+    retrained = (
+        Series("retrained", *np.array(sorted(means.items())).T) if means else None
+    )
+    return AxisCurves(scale, avoid_band_overlap(curves), retrained)
+
+
+def heat_grids(
+    sweep: SweepLines, metric: str, axes: tuple[str, str], where: Where
+) -> HeatGrids:
+    """Return a grid per protocol; it never averages over another axis."""
+    world, lines = _select_lines(sweep, metric, axes, where)
+    across, up = (_axis_scale(sweep, lines, axis) for axis in axes)
+    grids = {}
+    for name, part in _split_into_curves(sweep, lines, world, [], ("sweep", "request")):
+        if len(_group_by(part, axes)) < len(part):
+            others = (axis for axis in sweep.view.axes if axis not in axes)
+            varied = [axis for axis in others if len(_group_by(part, [axis])) > 1]
+            raise InvalidArgumentError(
+                "axes: must leave one value per cell, got several, which differ in "
+                f"{', '.join(varied)}; fix them with where={{{varied[0]!r}: ...}}"
+            )
+        grid = grids[name] = np.full((len(up.values), len(across.values)), np.nan)
+        for (x, y), (line,) in _group_by(part, axes).items():
+            if value := line.worlds.get(world):
+                grid[up.values.index(y), across.values.index(x)] = value.mean
+    return HeatGrids(across, up, lines[0].unit, grids)
+
+
+def _axis_scale(
+    sweep: SweepLines, lines: Iterable[SummaryLine], axis: str
+) -> AxisScale:
+    return choose_scale((line.setting[axis] for line in lines), sweep.axis_name(axis))
+
+
+def _unevenness(numbers: Floats) -> float:
+    steps = np.diff(numbers)
+    return float(steps.std() / steps.mean())
+
+
+def _select_lines(
+    sweep: SweepLines, metric: str, axes: Sequence[str], where: Where
+) -> tuple[World, list[SummaryLine]]:
+    """Return which model's values (``world``) to show, and the metric's lines."""
+    names = ", ".join(sweep.view.axes)
+    for axis in axes:
+        if axis not in sweep.view.axes:
+            raise InvalidArgumentError(
+                f"axis: must be one of {names}, got {validate.safe_repr(axis)}"
+            )
+    lines = [line for line in sweep.lines if line.metric == metric]
+    for axis, value in (where or {}).items():
+        if axis not in ("sweep", "protocol", "request", *sweep.view.axes):
+            raise InvalidArgumentError(
+                f"where: must name axes, got {axis!r}; this sweep has {names}, and "
+                "sweep, protocol and request"
+            )
+        values = list(dict.fromkeys(line.setting[axis] for line in lines))
+        if lines and value not in values:
+            raise InvalidArgumentError(
+                f"where: must be a value of {axis}, got {value!r}; it has "
+                f"{', '.join(map(str, values[:8]))}"
+            )
+        lines = [line for line in lines if line.setting[axis] == value]
+    for world in _PREFERRED:
+        if any(world in line.worlds for line in lines):
+            return world, lines
+    raise MissingInputError(
+        f"{metric}: must be measured in a complete case, got no value; list it under "
+        "evaluation.metrics and run the sweep"
+    )
+
+
+def _split_into_curves(
+    sweep: SweepLines,
+    lines: list[SummaryLine],
+    world: World,
+    along: list[str],
+    others: Sequence[str],
+) -> Iterable[tuple[str, list[SummaryLine]]]:
+    """Yield named groups, split by ``others`` until positions ``along`` are unique.
+
+    Protocols are never merged, even with equal values, since their guarantees may
+    differ. For the original and the retrained model, the first protocol represents all.
+    """
+    protocols = list(_group_by(lines, ["protocol"]).items())
+    for protocol, own in protocols if world == "after" else [((), protocols[0][1])]:
+        by: list[str] = []
+        for axis in others:
+            repeated = len(_group_by(own, along + by)) < len(own)
+            if repeated and axis not in along and len(_group_by(own, [axis])) > 1:
+                by.append(axis)
+        for values, part in _group_by(own, by).items():
+            words = [
+                v if isinstance(v, str) else f"{sweep.axis_name(axis)}={cell_text(v)}"
+                for axis, v in zip(by, values, strict=True)
+            ]
+            yield " ".join([*protocol, *words]).strip(), part
+
+
+def _group_by(
+    lines: Iterable[SummaryLine], axes: Sequence[str]
+) -> dict[tuple[Any, ...], list[SummaryLine]]:
+    groups: dict[tuple[Any, ...], list[SummaryLine]] = {}
+    for line in lines:
+        groups.setdefault(tuple(line.setting[axis] for axis in axes), []).append(line)
+    return groups

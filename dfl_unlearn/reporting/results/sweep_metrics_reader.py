@@ -1,0 +1,213 @@
+"""Fast, validated, columnar reading of the metric rows of many cases.
+
+A sweep has millions of rows where a run has thousands, so they are held as columns and
+converted to mappings only for a ``ResultsTable``.
+"""
+
+import json
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn.errors import StoreCorruptError
+from dfl_unlearn.evaluation.tables.metric_table import (
+    COLUMNS,
+    INTEGER_COLUMNS,
+    TEXT_COLUMNS,
+    WORLDS,
+)
+from dfl_unlearn.reporting.results.sweep_cases import Case
+from dfl_unlearn.reporting.results.sweep_protocol_labels import (
+    Attempt,
+    protocol_names_by_row,
+    row_names_differ,
+)
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+
+if TYPE_CHECKING:
+    import pandas as pd
+    import pyarrow as pa
+
+RESULTS = "results.jsonl"
+NAME = "name"
+"""Column of peer names, present if the topology has named peers."""
+KEY = ("case", "protocol", "request", "world", "set", "metric", "peer")
+"""Columns that together identify a row uniquely."""
+
+_BLOCK_BYTES = 2**20  # Arrow's parsing block; a line must fit in it
+
+
+@dataclass(frozen=True, eq=False)
+class CaseRows:
+    """The metric rows of one case, and the attempts that produced them.
+
+    A string column holds indices into its distinct values, which are in ``texts``.
+    """
+
+    attempts: tuple[Attempt, ...]
+    columns: Mapping[str, NDArray[Any]]
+    texts: Mapping[str, Sequence[str]]
+
+    @classmethod
+    def read(cls, case: Case, attempts: Sequence[Attempt]) -> "CaseRows":
+        """Read and check the rows of a complete case."""
+        import pyarrow as pa
+
+        place = RunFolder(case.folder).root / RESULTS  # rejects symlinks
+        with detect_corruption(place):
+            rows = _metric_rows(place)
+            columns = {c: _required_column(rows, c).to_numpy() for c in INTEGER_COLUMNS}
+            columns["value"] = _value_column(rows)
+            columns["seed"] = np.full(len(rows), case.seed, dtype=np.int64)
+            words = {c: _required_column(rows, c) for c in TEXT_COLUMNS}
+            words["case"] = pa.repeat(case.name, len(rows))
+            words[NAME] = rows[NAME].combine_chunks().fill_null("")
+            if row_names_differ(attempts):
+                names = protocol_names_by_row(rows.to_pylist(), attempts)
+                words["protocol"] = pa.array(names, pa.string())
+            texts = {}
+            for column, values in words.items():
+                coded = values.dictionary_encode()
+                columns[column] = coded.indices.to_numpy()
+                texts[column] = coded.dictionary.to_pylist()
+            if not set(texts["world"]) <= set(WORLDS):
+                raise ValueError(f"the worlds {sorted(texts['world'])}")
+        return cls(tuple(attempts), columns, texts)
+
+
+def read_rows(
+    cases: Iterable[tuple[Case, Sequence[Attempt]]],
+    ahead: Mapping[str, CaseRows] | None = None,
+) -> "pd.DataFrame":
+    """Read the metric rows of complete cases; ``ahead`` has those already read.
+
+    Returns:
+        The columns ``COLUMNS``, strings as categories, and ``name`` if peers are named.
+        ``case`` and ``seed`` are the sweep's; ``protocol`` is an attempt's name.
+        Non-finite values are NaN, ``inf`` or ``-inf``.
+
+    Raises:
+        StoreCorruptError: If a line is damaged, or a row lacks a value.
+    """
+    import pandas as pd
+
+    codes: dict[str, dict[str, int]] = {column: {} for column in (*TEXT_COLUMNS, NAME)}
+    parts: dict[str, list[NDArray[Any]]] = {column: [] for column in (*COLUMNS, NAME)}
+    for case, attempts in cases:
+        rows = (ahead or {}).get(case.name) or CaseRows.read(case, attempts)
+        for column, values in rows.columns.items():
+            if (known := codes.get(column)) is not None:
+                places = [known.setdefault(t, len(known)) for t in rows.texts[column]]
+                values = np.array(places, dtype=np.int64)[values]
+            parts[column].append(values)
+    if set(codes[NAME]) <= {""}:
+        del parts[NAME]
+    joined = {
+        column: np.concatenate(part) if part else np.empty(0, np.int64)
+        for column, part in parts.items()
+    }
+    frame = pd.DataFrame(
+        {
+            column: pd.Categorical.from_codes(
+                values, pd.Index(list(codes[column]), dtype="str")
+            )
+            if column in codes
+            else values.astype("float64" if column == "value" else "int64")
+            for column, values in joined.items()
+        }
+    )
+    _check_unique_rows(frame)
+    return frame
+
+
+def _metric_rows(place: Path) -> "pa.Table":
+    """Read a file's metric rows; Arrow rejects values of the wrong type."""
+    import pyarrow as pa
+    from pyarrow.json import ParseOptions, ReadOptions, read_json
+
+    kinds = dict.fromkeys((*TEXT_COLUMNS, NAME, "note"), pa.string())
+    kinds |= dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
+    schema = pa.schema(kinds)
+    bodies = [body for body in _read_verified_lines(place) if _is_metric(body)]
+    if not bodies:
+        return schema.empty_table()
+    block = max(_BLOCK_BYTES, 2 * max(map(len, bodies)))
+    return read_json(
+        pa.BufferReader(b"\n".join(bodies)),
+        ReadOptions(use_threads=False, block_size=block),
+        ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
+    )
+
+
+def _is_metric(body: bytes) -> bool:
+    """Return whether a record is a metric row, usually without parsing it."""
+    plain = b'"type":"metric"' in body and body.rfind(b"{") == 0
+    return plain or json.loads(body)["type"] == "metric"
+
+
+def _read_verified_lines(place: Path) -> list[bytes]:
+    """Return the JSON of each line of a finished file, verifying its checksum.
+
+    Unlike in ``ChecksummedLog.records``, a truncated line is an error: the case was
+    complete.
+
+    Raises:
+        StoreCorruptError: If the file is missing or a checksum does not match.
+    """
+    try:
+        content = place.read_bytes()
+    except FileNotFoundError as error:
+        raise StoreCorruptError(
+            f"{place}: must exist, since the case is complete, got no such file; "
+            f"remove the folder {place.parent.name} and run the sweep again, which "
+            "reruns only that case"
+        ) from error
+    bodies = []
+    for number, line in enumerate(content.splitlines(), start=1):
+        body = line[9:]
+        if line[:9] != b"%08x " % zlib.crc32(body):
+            raise StoreCorruptError(
+                f"{place}: line {number} must match its checksum, got "
+                f"{validate.safe_repr(line[:40])}; the file was changed or damaged: "
+                f"remove the folder {place.parent.name} and run the sweep again, which "
+                "reruns only that case"
+            )
+        bodies.append(body)
+    return bodies
+
+
+def _required_column(rows: "pa.Table", column: str) -> "pa.Array":
+    """Return a column in which every row must have a value."""
+    values = rows[column].combine_chunks()
+    if values.null_count:
+        raise KeyError(column)
+    return values
+
+
+def _value_column(rows: "pa.Table") -> NDArray[np.float64]:
+    """Return the rows' values, restoring infinities from the ``note`` column."""
+    values = np.array(rows["value"], dtype=np.float64)
+    for k in np.flatnonzero(np.isnan(values)).tolist():
+        if (note := rows["note"][k].as_py()) in ("inf", "-inf"):
+            values[k] = float(note)
+    return values
+
+
+def _check_unique_rows(frame: "pd.DataFrame") -> None:
+    """Check that no two rows have the same ``KEY``."""
+    repeated = frame.duplicated(list(KEY))
+    if repeated.any():
+        row = frame[repeated].iloc[0]
+        words = ", ".join(f"{c} {row[c]!r}" for c in KEY)
+        raise StoreCorruptError(
+            f"{RESULTS}: must have one row per {', '.join(KEY)}, got two with "
+            f"{words}; remove the case's folder and run the sweep again, which reruns "
+            "only that case"
+        )

@@ -1,0 +1,285 @@
+"""Storage of a run's topology, training record and history."""
+
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Any
+
+import networkx as nx
+import numpy as np
+import scipy.sparse as sp
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn._core.files.atomic import together
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.stored_fields import stored_fields
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
+from dfl_unlearn.engine.rounds.evaluation_history import (
+    History,
+    history_to_rows,
+    is_evaluation_due,
+    rows_to_history,
+)
+from dfl_unlearn.errors import StoreCorruptError
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.serialization import request_from_dict
+from dfl_unlearn.topology.departure import without_peer
+from dfl_unlearn.topology.graph import Topology
+
+ROUND = "record/round-{:06d}.safetensors"
+
+
+def topology_entry(topology: Topology) -> dict[str, Any]:
+    """Return the manifest entry of a topology."""
+    places = topology.positions
+    return {
+        "name": topology.name,
+        "stochastic": topology.stochastic,
+        "directed": topology.directed,
+        "edges": topology.edges.tolist(),
+        "labels": list(topology.labels),
+        "fingerprint": topology.fingerprint(),
+        **({"left": list(topology.left)} if topology.left else {}),
+        **({"server": True} if topology.server else {}),
+        **({} if places is None else {"positions": places.tolist()}),
+    }
+
+
+def write_topology(folder: RunFolder, topology: Topology) -> None:
+    """Write the graph as GraphML, for inspection, and the mixing matrix as CSR."""
+    from dfl_unlearn.topology.files import save_graph
+
+    weights = topology.weights
+    parts: dict[str, NDArray[Any]] = {
+        "indptr": weights.indptr.astype(np.int64),
+        "indices": weights.indices.astype(np.int64),
+        "values": weights.data.astype(np.float64),
+    }
+    with together():
+        save_graph(topology, folder.path("topology.graphml"), strict=False)
+        folder.write_tensors("weights.safetensors", parts)
+
+
+def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
+    """Rebuild the topology from edges and mixing matrix, without departed peers."""
+    known = manifest["topology"]
+    parts = folder.read_tensors("weights.safetensors")
+    n = len(known["labels"])
+    columns = (parts[name].numpy() for name in ("values", "indices", "indptr"))
+    try:
+        weights = sp.csr_array(tuple(columns), shape=(n, n))
+        # Unchecked, out-of-range indices would cause out-of-bounds writes.
+        weights.check_format(full_check=True)
+    except ValueError as error:
+        raise StoreCorruptError(
+            f"{folder.root}/weights.safetensors: must hold a sparse matrix of {n} x "
+            f"{n}, got one whose {error}; the file was changed"
+        ) from error
+    graph = nx.DiGraph() if known["directed"] else nx.Graph()
+    graph.add_nodes_from(range(n))
+    graph.add_edges_from((i, j) for i, j in known["edges"])
+    topology = Topology(
+        graph=graph,
+        weights=weights,
+        name=known["name"],
+        labels=tuple(known["labels"]),
+        stochastic=known["stochastic"],
+        left=tuple(known.get("left", ())),
+        server=known.get("server") is True,
+    )
+    if topology.fingerprint() != known["fingerprint"]:
+        raise StoreCorruptError(
+            f"{folder.root}/weights.safetensors: topology must have the fingerprint "
+            f"{known['fingerprint'][:16]}..., got {topology.fingerprint()[:16]}...; "
+            "the file was changed"
+        )
+    if "positions" in known:
+        topology = topology.with_positions(known["positions"])
+    for past in manifest["forgotten"]:
+        if (request := request_from_dict(past)).leaves:
+            topology = without_peer(topology, request.requester)
+    return topology
+
+
+def record_entry(record: TrainingRecord) -> dict[str, Any]:
+    """Return the manifest entry of a training record."""
+    dynamics = stored_fields(record.dynamics)
+    return {
+        "parts": sorted(record.plan.parts),
+        "every": record.plan.every,
+        "memory_budget": record.plan.memory_budget,
+        "checkpoints": sorted(record.checkpoints),
+        "training_residual": {
+            str(t): value for t, value in record.training_residual.items()
+        },
+        "common_initial": record.initial is not None and record.initial.stride(0) == 0,
+        "dynamics": {
+            **dynamics,
+            "local_steps": dynamics["local_steps"].tolist(),
+            "scale": dynamics["scale"].tolist(),
+            "smoothness": None
+            if record.dynamics.smoothness is None
+            else stored_fields(record.dynamics.smoothness),
+        },
+        "digest": _record_digest(record),
+    }
+
+
+def _record_digest(record: TrainingRecord) -> str:
+    """Return the SHA-256 of a record's arrays, on which certificates depend."""
+    initial = record.initial
+    if initial is not None and initial.stride(0) == 0:
+        initial = initial[:1]
+    states = sorted(record.checkpoints.items())
+    arrays = [record.step_sizes, record.gradient_norms, initial]
+    found = sha256()
+    for value in (*arrays, *(params for _, params in states)):
+        if value is not None:
+            array = np.ascontiguousarray(value)
+            found.update(f"|{array.dtype}{array.shape}|".encode())
+            found.update(raw_bytes(array))
+    return found.hexdigest()
+
+
+def write_record(folder: RunFolder, record: TrainingRecord) -> dict[str, Any]:
+    """Write a record's plan, norms and snapshots; return its manifest entry."""
+    entry = record_entry(record)
+    folder.write_json("record/plan.json", {"format": 1, **entry})
+    arrays: dict[str, Any] = {"step_sizes": record.step_sizes}
+    if record.gradient_norms is not None:
+        arrays["gradient_norms"] = record.gradient_norms
+    folder.write_tensors("record/norms.safetensors", arrays)
+    if record.initial is not None:
+        common = record.initial.stride(0) == 0
+        rows = record.initial[:1] if common else record.initial
+        folder.write_tensors(ROUND.format(0), {"params": rows.contiguous()})
+    for t, params in record.checkpoints.items():
+        folder.write_tensors(ROUND.format(t), {"params": params})
+    return entry
+
+
+def read_record(
+    folder: RunFolder, known: Mapping[str, Any] | None
+) -> TrainingRecord | None:
+    """Read the training record, or return None if none was stored.
+
+    ``known`` is its manifest entry, which has no ``digest`` in older folders.
+    """
+    if known is None:
+        return None
+    from dfl_unlearn._core.assumption import Assumption
+
+    arrays = folder.read_tensors("record/norms.safetensors")
+    dynamics = dict(known["dynamics"])
+    smoothness = dynamics["smoothness"]
+    n = len(dynamics["scale"])
+    initial = None
+    if "initial_state" in known["parts"]:
+        initial = folder.read_tensors(ROUND.format(0))["params"]
+        if known["common_initial"]:
+            initial = initial.expand(n, -1)
+    norms = arrays.get("gradient_norms")
+    record = TrainingRecord(
+        plan=RecordPlan(
+            parts=frozenset(known["parts"]),
+            every=known["every"],
+            memory_budget=known["memory_budget"],
+        ),
+        dynamics=Dynamics(
+            **{
+                **dynamics,
+                "local_steps": np.array(dynamics["local_steps"]),
+                "scale": np.array(dynamics["scale"]),
+                "smoothness": None if smoothness is None else Assumption(**smoothness),
+            }
+        ),
+        step_sizes=arrays["step_sizes"].numpy(),
+        initial=initial,
+        checkpoints={
+            t: folder.read_tensors(ROUND.format(t))["params"]
+            for t in known["checkpoints"]
+        },
+        gradient_norms=None if norms is None else norms.numpy(),
+        training_residual={
+            int(t): value for t, value in known.get("training_residual", {}).items()
+        },
+    )
+    digest = _record_digest(record)
+    if known.get("digest", digest) != digest:  # absent in older folders
+        raise StoreCorruptError(
+            f"{folder.root}/record: arrays must have the digest "
+            f"{validate.safe_repr(known['digest'])[:20]}, got {digest[:16]}...; a file "
+            "was changed, train the run again"
+        )
+    return record
+
+
+def round_metrics_record(
+    done: int,
+    loss: NDArray[np.float64],
+    accuracy: NDArray[np.float64],
+    consensus: float,
+    seconds: float,
+    simulated: float,
+) -> dict[str, Any]:
+    """Return the metrics after ``done`` rounds as a record of ``results.jsonl``."""
+    return {
+        "type": "round",
+        "round": int(done),
+        "loss": [None if np.isnan(a) else a for a in loss.tolist()],
+        "accuracy": [None if np.isnan(a) else a for a in accuracy.tolist()],
+        "consensus": float(consensus),
+        "seconds": float(seconds),
+        **({} if np.isnan(simulated) else {"simulated_seconds": float(simulated)}),
+    }
+
+
+def write_history(folder: RunFolder, history: History) -> None:
+    """Append the evaluated rounds that ``results.jsonl`` does not hold yet."""
+    known = {r["round"] for r in folder.records() if r.get("type") == "round"}
+    new = [
+        round_metrics_record(*row)
+        for row in history_to_rows(history)
+        if row[0] not in known
+    ]
+    if new:
+        folder.append(*new)
+
+
+def read_history(folder: RunFolder, config: SimulationConfig) -> History | None:
+    """Read the metrics of a run's evaluated rounds, or None if there are none.
+
+    ``config`` selects the rounds, which excludes the former last round of a run that
+    has been extended since.
+    """
+    with detect_corruption(f"{folder.root}/results.jsonl"):
+        rows = {
+            int(r["round"]): r
+            for r in folder.records()
+            if r["type"] == "round" and is_evaluation_due(int(r["round"]), config)
+        }
+        if not rows:
+            return None
+        history = rows_to_history(
+            [
+                (
+                    done,
+                    np.array(r["loss"], dtype=np.float64),
+                    np.array(r["accuracy"], dtype=np.float64),
+                    float(r["consensus"]),
+                    float(r["seconds"]),
+                    # absent in older folders
+                    float(r.get("simulated_seconds", np.nan)),
+                )
+                for done, r in rows.items()
+            ]
+        )
+        if history.loss.ndim != 2 or history.loss.shape != history.accuracy.shape:
+            raise StoreCorruptError(
+                f"{folder.root}/results.jsonl: each round must have one loss and one "
+                "accuracy per peer, got other lengths; train the run again"
+            )
+    return history
