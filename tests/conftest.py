@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -25,7 +26,26 @@ settings.load_profile("untimed")
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Whatever starts Ray or a browser, or reads data files, is long."""
+    """Derive the marks ``long`` and ``slow``, and start with the longest fixture."""
+    covered = defaultdict(set)
     for item in items:
         if any(map(item.get_closest_marker, ("ray", "browser", "data"))):
             item.add_marker(pytest.mark.long)
+        matrix = item.get_closest_marker("matrix")
+        if matrix and hasattr(item, "callspec") and not item.get_closest_marker("slow"):
+            seen = covered[item.path, item.originalname]
+            values = parameter_values(item.callspec, matrix.kwargs.get("cover"))
+            if seen and values <= seen:
+                item.add_marker(pytest.mark.slow)
+            seen |= values | {"ran"}
+    # Otherwise one worker would build the site while the other has nothing left to do.
+    items.sort(key=lambda item: "site" not in getattr(item, "fixturenames", ()))
+
+
+def parameter_values(callspec, names):
+    """The (name, value) pairs of one case; objects count by identity."""
+    return {
+        (name, value if isinstance(value, str | int | float) else id(value))
+        for name, value in callspec.params.items()
+        if names is None or name in names
+    }

@@ -37,7 +37,7 @@ def test_the_page_shows_how_to_install_every_file():
     assert sorted({entry.split(":")[0] for entry in NAMES.values()}) == MODULES
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_contract_tests_pick_every_entry_up():
     found = in_a_new_process(
         *("-m", "pytest", "tests/contracts", "-q", "-rA", "-p", "no:cacheprovider"),
@@ -66,6 +66,7 @@ def installed(tmp_path_factory):
     return folder
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("group", GROUPS)
 def test_the_command_line_lists_what_is_installed(group, installed):

@@ -69,6 +69,7 @@ def checkout(tmp_path, shell):
     return folder
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("way", ["pip wheel", "git+"])
 def test_the_installed_package_runs_the_demo_elsewhere(way, shell, checkout, tmp_path):
     shown = blocks(ROOT / "docs" / "install.md", "sh").values()

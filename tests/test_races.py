@@ -32,6 +32,7 @@ torch.testing.assert_close(theirs, ours, rtol=0, atol=1e-6)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("who", "package"),
     [

@@ -57,7 +57,7 @@ copybutton_exclude = ".linenos, .gp"
 def _formula(writer, node):
     """Write MathML, which browsers draw without a script from elsewhere."""
     display = "block" if isinstance(node, nodes.math_block) else "inline"
-    for part in node.astext().split("\n\n"):
+    for part in node.astext().strip().split("\n\n"):
         aligned = "&" in part and r"\begin" not in part
         latex = rf"\begin{{align*}}{part}\end{{align*}}" if aligned else part
         writer.body.append(convert(latex, display=display))

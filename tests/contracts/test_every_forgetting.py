@@ -55,6 +55,7 @@ def later(outcome):
     return continue_training(run, run.data, run.state, 3)[0]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("name", "case"),
     [(p, case) for p in PROTOCOLS for case in KINDS if (p, case) not in PARTICULAR],
@@ -91,7 +92,7 @@ def test_the_command_lists_who_serves_each_trainer(capsys):
         assert {*served, *listed[case]["refused_by"]} == set(unlearners)
     list_("trainers", verbose=True)
     assert (
-        capsys.readouterr().out.count("served by: ") == len(TRAINERS) + 1
+        capsys.readouterr().out.count("supported by: ") == len(TRAINERS) + 1
     )  # closed form
 
 
@@ -146,6 +147,7 @@ CLAIMING = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("case", [*NOT_PRIVATE, *MIXED, "mobility"])
 @pytest.mark.parametrize("name", CLAIMING)
 def test_nothing_of_the_rows_outlives_a_release(name, case, same_release):
@@ -189,6 +191,7 @@ def test_an_observer_is_covered_only_if_it_holds_nothing(case):
         assert run.state.params[peer].equal(other.state.params[peer])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("case", NOT_PRIVATE)
 @pytest.mark.parametrize("name", ["retrain", "fine-tune", "newton-fisher"])
 def test_training_goes_on_without_a_peer_that_leaves(name, case):

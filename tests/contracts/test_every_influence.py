@@ -104,7 +104,8 @@ def test_a_mode_is_served_as_listed_and_says_what_it_is(case):
         trace = found[mode] = influence(run, source, mode=mode)
         assert trace.norms.shape == (ROUNDS, N)
         assert np.isfinite(trace.norms).all()
-        assert str(trace.reach()).endswith(")") == (mode != "exact")
+        qualified = any(w in str(trace.reach()) for w in ("(estimated", "(measured"))
+        assert qualified == (mode != "exact")
     if {"exact", "norm_bound"} <= set(found):
         assert (found["exact"].norms <= found["norm_bound"].norms * (1 + 1e-9)).all()
     if not run.config.private:
@@ -115,7 +116,7 @@ def test_a_subclass_and_a_schedule_get_no_bound_from_the_record():
     own = type("Own", (trainers.get("d-sgd"),), {})()
     runs = {
         "trainer Own": train("d-sgd", config=replace(USUAL, trainer=own)),
-        "network changed": trained("base-graph"),
+        "topology changed": trained("base-graph"),
     }
     for why, run in runs.items():
         with pytest.raises(UnsupportedRequestError, match=why):

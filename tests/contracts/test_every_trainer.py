@@ -127,7 +127,10 @@ def on_ray(case, workers):
 
 
 @pytest.mark.ray
-@every_case
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(c, marks=() if c in TRAINERS else pytest.mark.slow) for c in CASES],
+)
 def test_workers_change_no_bit(case, session):
     for workers in (2, 3) if case in TRAINERS else (3,):
         on_ray(case, workers)

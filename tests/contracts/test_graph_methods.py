@@ -50,6 +50,7 @@ def network(request):
     return request.param, train(load_graph("karate"), request.param)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("kind", REQUESTS)
 @pytest.mark.parametrize("name", NAMES)

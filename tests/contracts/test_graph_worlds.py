@@ -119,6 +119,7 @@ def public(done, folder, name):
     )
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("what", "at"), [("features", 0), ("class", 0), ("edges", 0), ("features", 1)]

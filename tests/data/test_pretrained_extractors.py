@@ -136,9 +136,7 @@ def test_texts_are_pooled_as_the_encoder_says(transformers, bert):
 
 
 def test_only_rows_younger_than_known_weights_are_certified(bert, monkeypatch):
-    known = provenance.PublishedWeights(
-        name="tiny", year=2023, trained_on="three letters"
-    )
+    known = provenance.KnownWeights(name="tiny", year=2023, trained_on="three letters")
     monkeypatch.setitem(provenance.PUBLISHED, hub.model_digests(bert)[0], known)
 
     def claim(first, saw="older_data"):

@@ -20,6 +20,7 @@ from dfl_unlearn.experiment.comparison import compare
 DIGITS = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     "name", ["digits", "digits-unit", "breast-cancer", "gaussian-classes"]

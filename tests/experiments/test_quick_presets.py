@@ -13,8 +13,17 @@ import pytest
 SCRIPTS = Path(__file__).parents[2] / "experiments"
 # What has no presets is shared by scripts, and is no script.
 NAMES = sorted(p.stem for p in SCRIPTS.glob("*.py") if "\nQUICK = " in p.read_text())
-# A minute or more; tests of their own run something smaller.
-SLOW = {"sweep_privacy", "sweep_topology"}
+# The longest presets. Other tests check the tables of these scripts or run their
+# methods.
+SLOW = {
+    "attack_methods",
+    "certified_rewind",
+    "compare_methods",
+    "compare_protocols",
+    "dilution",
+    "sweep_privacy",
+    "sweep_topology",
+}
 ELSEWHERE = {"audit_grid"}  # a test of its own runs the preset
 LANGUAGE = pytest.mark.skipif(
     find_spec("transformers") is None or find_spec("peft") is None,

@@ -759,7 +759,7 @@ REQUESTS = {
     ),
     "a huge index": (
         ["--peer=2", f"--indices={'9' * 5000}"],
-        r"InvalidArgumentError: --indices: must be integers .*9\.\.\.$",
+        r"InvalidArgumentError: --indices: must be comma-separated integers.*9\.\.\.$",
     ),
     "no index": (["--peer=2", "--indices="], r"--indices: must be comma-sep"),
     "all by number": (

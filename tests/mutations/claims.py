@@ -110,7 +110,7 @@ FAULTS = [
             300
         ),
         plant=lambda: mock.patch.object(
-            test_adaptivity, "log_choices", return_value=0.0
+            test_adaptivity, "log_delta_split", return_value=0.0
         ),
     ),
     Fault(

@@ -212,6 +212,7 @@ CASES = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("model", ["softmax", "tanh"])
 @pytest.mark.parametrize("form", ["atc", "cta"])
@@ -246,6 +247,7 @@ def test_networks_with_kinks_are_differentiated_piece_by_piece(model):
     assert np.linalg.norm(exact - numeric) <= 1e-6 * np.linalg.norm(numeric)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("model", ["softmax", "tanh"])
 @pytest.mark.parametrize(
     "fields",
@@ -301,6 +303,7 @@ def test_a_class_at_several_peers_is_the_sum_of_its_owners_parts():
     assert (trace.hops[list(resolved.peers)] == 0).all()
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("model", ["softmax", "tanh"])
 @pytest.mark.parametrize("form", ["atc", "cta"])
@@ -317,6 +320,7 @@ def test_the_adjoint_gives_every_source_at_once(model, form, momentum):
     assert np.linalg.norm(found.direction) == pytest.approx(1)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("model", ["softmax", "tanh"])
 def test_the_adjoint_of_gradient_tracking_gives_every_source(model):
@@ -330,6 +334,7 @@ def test_the_adjoint_of_gradient_tracking_gives_every_source(model):
     np.testing.assert_allclose(found.values, forward, rtol=1e-9, atol=1e-13)
 
 
+@pytest.mark.matrix
 def test_the_adjoint_of_the_test_loss_follows_its_gradient():
     run = trained("softmax", "atc")
     found = who_influenced(run, 2, "test_loss")
@@ -463,6 +468,7 @@ def test_what_cannot_be_differentiated_is_refused():
 SIX = ("ring", "torus", "erdos-renyi", "barabasi-albert", "exponential", "complete")
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["atc", "cta"])
 @pytest.mark.parametrize("name", SIX)

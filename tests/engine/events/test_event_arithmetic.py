@@ -82,6 +82,7 @@ def by_oracle(run, weights=None):
     return others.get(type(trainer), oracle.walk)(*given)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("faults", [(), pytest.param(LOSSY, marks=pytest.mark.long)])
 @pytest.mark.parametrize("trainer", CASES, ids=named)
 def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, faults):

@@ -239,6 +239,7 @@ def test_a_run_that_auto_began_goes_on_with_the_digest_of_a_named_one(
     assert rate or influence(run, 0).mode == "exact"
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_workers_give_the_same_digest():
     layer = nn.TransformerEncoderLayer(16, 2, 32, batch_first=True)

@@ -109,6 +109,7 @@ def test_other_draws_stay_with_the_loop(function):
     assert run.info["arithmetic"]["kernel"] == "loop"
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_workers_leave_out_what_one_process_does_under_vmap():
     two = ExecutionConfig(engine="ray", workers=2)

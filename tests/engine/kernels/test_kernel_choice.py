@@ -119,6 +119,7 @@ def test_auto_has_the_digest_of_the_run_that_names_its_kernel(
     assert "different libraries" not in caplog.text
 
 
+@pytest.mark.slow
 @needs_a_compiler
 @chooses_compiled
 @pytest.mark.ray

@@ -141,6 +141,7 @@ def test_a_run_that_auto_began_goes_on_with_the_digest_of_a_named_one(
     assert influence(run, 0).mode == "exact"
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_workers_give_the_same_digest():
     class Last(nn.Module):  # workers cannot import this file

@@ -94,6 +94,7 @@ def test_a_run_that_is_made_longer_has_the_bits_of_a_long_one(tmp_path):
     assert resume(tmp_path / "run", rounds=6).digest == whole.digest
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_workers_change_no_bit():
     config = SimulationConfig(

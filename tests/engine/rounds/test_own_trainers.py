@@ -132,6 +132,7 @@ def test_a_device_gives_what_the_cpu_does(trainer, monkeypatch):
     torch.testing.assert_close(found.state.params, expected.state.params)
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_workers_give_the_same_bits_also_when_one_is_killed(monkeypatch):
     with ray_session(2):

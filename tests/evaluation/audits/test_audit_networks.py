@@ -29,7 +29,7 @@ CASES = {
     "restart": ("usual", False, NoisyFineTune(rounds=1)),
     "restart, every peer": ("usual", False, EVERY_PEER),
 }
-SLOW = {"langevin", "langevin, linearized", "restart, every peer"}
+SLOW = {"linearized", "langevin", "langevin, linearized", "restart, every peer"}
 
 
 def case(name):

@@ -16,9 +16,9 @@ PROGRAM = """
 import sys
 sys.path.insert(0, sys.argv[2])
 from sweep_base import tiny
-from dfl_unlearn.experiment.sweeps import Sweep, pool, run_sweep
+from dfl_unlearn.experiment.sweeps import Sweep, process_pool, run_sweep
 run_sweep(Sweep(base=tiny(), axes={"training.rounds": [1, 2]}), sys.argv[1], jobs=2)
-print(pool._method())
+print(process_pool._start_method())
 """
 
 

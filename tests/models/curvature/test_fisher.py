@@ -191,7 +191,7 @@ def test_kronecker_factors_are_the_moments_of_inputs_and_derivatives():
     found = KfacFisher.at(objective_of(model), theta, damping=0.2)
     blocks = []
     for a, g in oracle.kronecker(network_of(model, theta), ROWS.numpy(), weights()):
-        blocks.append(oracle.product(*oracle.solve_with_damping(a, g, SHIFT)))
+        blocks.append(oracle.product(*oracle.damped(a, g, SHIFT)))
     expected = np.zeros((model.size,) * 2)
     begin = 0
     for block in blocks:
@@ -262,7 +262,7 @@ def test_convolutions_add_up_positions_in_a_and_average_them_in_g(stride, paddin
             error = p - np.eye(3)[label]
             slope = (named["2.weight"].T @ error).reshape(3, positions)
             g += w * q * slope @ slope.T / positions
-    expected = oracle.product(*oracle.solve_with_damping(a, g, SHIFT))
+    expected = oracle.product(*oracle.damped(a, g, SHIFT))
     first = matrix_of(found, model.size)[: 19 * 3, : 19 * 3]
     np.testing.assert_allclose(first, expected, atol=1e-12)
 

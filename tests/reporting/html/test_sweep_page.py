@@ -425,7 +425,7 @@ def main_of(arguments):
 def test_eight_protocols_have_eight_colours_of_the_style_sheet():
     colours = palette([f"protocol-{k}" for k in range(8)]).values()
     assert len(set(colours)) == 8
-    css = (files("dfl_unlearn") / "pages" / "page.css").read_text()
+    css = (files("dfl_unlearn.reporting.html") / "page.css").read_text()
     for colour in colours:
         # Light, dark by the system, dark by choice, and paper.
         assert css.count(f" {colour.removeprefix('var(').rstrip(')')}: ") == 4

@@ -110,6 +110,7 @@ def faults(figure):
     ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("size", "inches"), [("column", 3.3), ("page", 6.9)])
 @pytest.mark.parametrize(("source", "name", "options"), FIGURES)
 def test_every_label_has_its_own_place(source, name, options, size, inches, request):

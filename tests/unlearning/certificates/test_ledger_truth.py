@@ -119,6 +119,7 @@ def same_release(other, outcome):
     return replace(other, state=state).as_run()
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("refused", [False, True], ids=["", "after a refusal"])
 @pytest.mark.parametrize("policy", ["published_state", "secret_state"])

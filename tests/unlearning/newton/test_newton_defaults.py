@@ -162,7 +162,7 @@ def test_a_network_loses_a_class(poisoned):
     assert "note_steps" not in outcome.info  # the forgotten class is no lost accuracy
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.data
 def test_on_fashion_mnist_an_mlp_is_within_two_points_of_retraining():
     files = [f / "fashion-mnist" / "fashion_12k.npz" for f in search_folders(None)]

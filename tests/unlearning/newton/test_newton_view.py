@@ -238,6 +238,7 @@ def test_a_requester_that_keeps_nothing_has_the_middle_of_all_there_is():
     assert correction.distance == pytest.approx(float(gradient.norm()) / 0.6, abs=1e-9)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("classes", [2, 3, 5])
 def test_curvature_along_a_way_stays_above_its_share(classes):

@@ -181,6 +181,7 @@ def check_case(seed, name):
     return outcome
 
 
+@pytest.mark.matrix(cover=("name",))
 @pytest.mark.long
 @pytest.mark.parametrize("name", PROTOCOLS)
 @pytest.mark.parametrize("seed", range(6))
