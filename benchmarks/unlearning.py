@@ -76,7 +76,7 @@ def main() -> None:
                 record=RecordPlan.for_protocols(*protocols.values()),
             )
             run = simulate(topology, data, model, config)
-            yardstick = unlearn(run, request, Retrain()).cost
+            retrain_cost = unlearn(run, request, Retrain()).cost
             for name, protocol in protocols.items():
                 try:
                     outcome = unlearn(run, request, protocol)
@@ -89,10 +89,10 @@ def main() -> None:
                     "peers": peers,
                     "protocol": name,
                     "seconds": cost.wall_seconds,
-                    "time": cost.wall_seconds / yardstick.wall_seconds,
+                    "time": cost.wall_seconds / retrain_cost.wall_seconds,
                     "gradients": cost.gradient_evaluations
-                    / yardstick.gradient_evaluations,
-                    "bytes": cost.payload_bytes / yardstick.payload_bytes,
+                    / retrain_cost.gradient_evaluations,
+                    "bytes": cost.payload_bytes / retrain_cost.payload_bytes,
                     "claim": "none" if claim is None else claim.status,
                 }
                 rows.append(row)

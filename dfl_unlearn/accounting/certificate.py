@@ -288,7 +288,7 @@ class Certificate:
         left = (
             "what the remaining data reveal about the forget set"
             if self.covers_before
-            else "anyone who kept a model from before the request, including the peers"
+            else "observers who kept a model from before the request, as any peer could"
         )
         return head, f"  {self._format_guarantee()}", f"  not covered: {left}"
 

@@ -146,7 +146,7 @@ def _print_results(
         training_lines,
     )
 
-    print_block([*training_lines(run), f"Digest of the results: {run.digest}"])
+    print_block([*training_lines(run), f"Result checksum (digest): {run.digest}"])
     if not outcomes:
         return
     for line in influence_lines(run, outcomes[0].request.requester):
@@ -174,7 +174,8 @@ def _print_next_steps(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
     noised = any(claim is not None and claim.noise_std > 0 for claim in claims)
     if not run.config.faults.models and (noised or not outcomes):
         print_info(
-            f"      dfl-unlearn audit {name} --replicas 100  # test the guarantees"
+            f"      dfl-unlearn audit {name} --replicas 100  # test the guarantees on "
+            "100 runs"
         )
     config = quote(f"{folder}/config.toml")
     print_info(

@@ -299,7 +299,7 @@ def _summarize_method(lines: Mapping[int, Line], retrain: Mapping[int, Line]) ->
         )
     ours, theirs = list(lines.values()), [retrain[seed] for seed in lines]
     differences = np.stack([a.four - b.four for a, b in zip(ours, theirs, strict=True)])
-    work, yardstick = (
+    work, retrain_cost = (
         float(np.mean([line.sample_gradients for line in some]))
         for some in (ours, theirs)
     )
@@ -322,7 +322,7 @@ def _summarize_method(lines: Mapping[int, Line], retrain: Mapping[int, Line]) ->
         std=float(np.mean([stds[name] for name in FOUR])),
         seconds=float(np.mean([line.seconds for line in ours])),
         sample_gradients=work,
-        to_retrain=work / yardstick if yardstick else math.nan,
+        to_retrain=work / retrain_cost if retrain_cost else math.nan,
         certificate=claim,
         epsilon=max(e or 0.0 for e, _ in pairs) if claimed else None,
         delta=max(d or 0.0 for _, d in pairs) if claimed else None,

@@ -114,7 +114,7 @@ def run_trials(
     occasion = new_cache_session_id() if index is None else index.occasion
     for request in requests:
         before = [o for o in known if o.request == request]
-        yardstick = next((o.reference for o in before if o.reference), None)
+        retrained = next((o.reference for o in before if o.reference), None)
         if (
             folder is None
             and reference
@@ -125,21 +125,18 @@ def run_trials(
             tell(f"unlearning {request.request_id} with retrain")
             with showing_progress(execution.progress):
                 before = [unlearn(run, request, Retrain())]
-            yardstick = before[0].reference
+            retrained = before[0].reference
         for protocol in protocols:
             name = label_of(protocol)
             kept = [o for o in before if same_protocol(o.protocol, protocol)]
             if kept:
                 outcomes.append(kept[0])
                 continue
-            if reference and yardstick is None:
+            if reference and retrained is None:
                 rows = request.size(run.data)
-                tell(
-                    f"training the reference model, without the {rows} forgotten "
-                    "samples"
-                )
+                tell(f"retraining without the {rows} forgotten samples, for comparison")
                 with reusing_references(occasion):
-                    yardstick = retrained_reference(
+                    retrained = retrained_reference(
                         run, request, execution=execution, keep=keep, index=index
                     )
             tell(f"unlearning {request.request_id} with {name}")
@@ -149,7 +146,7 @@ def run_trials(
                         run,
                         request,
                         protocol,
-                        reference=yardstick if reference and yardstick else False,
+                        reference=retrained if reference and retrained else False,
                         folder=folder,
                     )
             except passed_over as error:

@@ -244,8 +244,8 @@ def _train_or_resume(
         tell("resuming the run in the folder")
         return resume(folder.root, execution=experiment.execution, callbacks=callbacks)
     tell(
-        f"training {topology.n} peers on {topology.name} with {data.name}, "
-        f"{experiment.training.rounds} rounds"
+        f"training {topology.n} peers for {experiment.training.rounds} rounds "
+        f"(topology: {topology.name}; data: {data.name})"
     )
     if part := describe_test_subset(len(data.test), data.n):
         tell(f"in a network of this size, peers are {part}")

@@ -15,6 +15,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
 )
 from dfl_unlearn.reporting.results.view import ResultsView
 from dfl_unlearn.tracing.exact_influence import best_influence
+from dfl_unlearn.tracing.reach import MEASURED
 from dfl_unlearn.unlearning.contracts import Outcome
 
 WIDTH = 100
@@ -47,14 +48,13 @@ def influence_lines(trained: TrainedRun, source: int) -> list[str]:
     shares = trace.by_hop()
     rounds = len(trace.rounds)
     chosen = sorted({min(r, rounds) for r in (*_ROUNDS, rounds)})
-    how = trace.mode.replace("_", " ")
     who = format_peer(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
     lines = [
-        f"INFLUENCE  How {who}'s data spread through the network (mode: {how})",
-        f"  Each value is the fraction of {who}'s influence held by one model at that "
-        "distance in hops.",
-        "  If the influence were spread evenly, each model would hold "
+        f"INFLUENCE  Effect of {who}'s data on the models{MEASURED[trace.mode]}",
+        "  Each value is one model's share of the total effect, by its distance in "
+        f"hops from {who}.",
+        "  If the effect were spread evenly, each model's share would be "
         f"{1 / len(trained.topology.members):.2%}.",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]

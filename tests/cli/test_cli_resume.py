@@ -51,7 +51,7 @@ def test_a_finished_run_is_trained_further(file, tmp_path, capsys):
     assert "TRAINED  6 peers, 90 rounds" in out
     assert run(file, tmp_path, "training.rounds=90", "--name", "straight") == 0
     straight = json.loads(capsys.readouterr().out)["digest"]
-    assert f"Digest of the results: {straight}" in out
+    assert f"Result checksum (digest): {straight}" in out
     assert call("resume", "long", "--runs", tmp_path, "--rounds", 10) == 2
     assert "ConfigMismatchError: training.rounds is 10" in capsys.readouterr().err
     assert call("report", "long", "--runs", tmp_path) == 0

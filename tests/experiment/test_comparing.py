@@ -156,7 +156,8 @@ def test_the_retrained_model_is_displayed_once(run, protocol, expected):
     found = compare(run, PEER, protocol)
     in_terminal = re.findall(r"^  \(?([a-z-]+)\)? +[\d.]+ %", str(found), re.M)
     in_report = re.findall(
-        r'<span (?:class="yardstick"|data-claim="[^"]*")>([^<]+)<', report_page(found)
+        r'<span (?:class="reference-row"|data-claim="[^"]*")>([^<]+)<',
+        report_page(found),
     )
     figure = found.plot()
     names = {"retrained", *expected}

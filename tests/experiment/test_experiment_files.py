@@ -353,7 +353,8 @@ def test_an_experiment_fills_its_folder(tmp_path):
     assert run.folder == tmp_path / "r" / "small"
     assert outcomes[0].reference is not None
     assert len(tables) == 1
-    assert lines[0].startswith("training 4 peers on ring")
+    assert lines[0].startswith("training 4 peers for")
+    assert "(topology: ring" in lines[0]
     for rel in FILES:
         assert (run.folder / rel).is_file(), rel
     again = load_experiment(run.folder / "config.toml")

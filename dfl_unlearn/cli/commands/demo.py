@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 _INTRODUCTION = """\
 Eight peers on a ring train a digit classifier by gossip, without a server.
 Peer 3 plants a backdoor: any digit with a white corner (the trigger) is read as 0.
+To do so, it adds the trigger to half of its samples and labels them 0.
 Four protocols then unlearn peer 3's data (the request has the ID r0):
   newton-fisher  Newton steps on the remaining data, plus noise
   rr-du          randomized-restart decentralized unlearning (RR-DU): a random walk
@@ -78,8 +79,8 @@ def _print_exact_unlearning(result: "ProtocolComparison") -> None:
 
     table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
     heading = (
-        "EXACT UNLEARNING of the same peer, with a different model: ridge regression "
-        "on random features"
+        "EXACT UNLEARNING of the same peer, with a different model: a least-squares "
+        "classifier"
     )
     print_block([heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)])
 
@@ -90,9 +91,10 @@ def _describe_one_shot(result: "ProtocolComparison") -> str:
     assert outcome.reference is not None
     equal = outcome.state.params.equal(outcome.reference.state.params)
     return (
-        "With one-shot-newton, peer 3 subtracted its samples from precomputed sums "
-        f"and broadcast the new model in {outcome.cost.messages} messages. That model "
-        f"{'is bitwise equal to' if equal else 'DIFFERS from'} the retrained one."
+        "With one-shot-newton, peer 3 subtracted its samples from the precomputed XᵀX "
+        f"and Xᵀy, and broadcast the new model in {outcome.cost.messages} messages. "
+        f"That model {'is bitwise equal to' if equal else 'DIFFERS from'} the "
+        "retrained one."
     )
 
 

@@ -143,7 +143,7 @@ def resume(
     if trained.history is not None:
         print_block(training_lines(trained))
     print_info("")
-    print_info(f"Digest of the results: {trained.digest}")
+    print_info(f"Result checksum (digest): {trained.digest}")
     peer = trained.data.retained.nonzero()[0][0]
     print_info(
         f"Next: dfl-unlearn unlearn {strip_control_chars(run_name)} --peer {peer} "

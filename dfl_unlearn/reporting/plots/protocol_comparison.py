@@ -45,9 +45,9 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
 )
 from dfl_unlearn.reporting.results.view import ResultsView
 
-_YARDSTICK = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
+_REFERENCE_FILL = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
 # A white bar on the pale track would look empty.
-_FILLS = {**STATUS, "none": _YARDSTICK}
+_FILLS = {**STATUS, "none": _REFERENCE_FILL}
 _TRACK = {"facecolor": "#eef0f3", "edgecolor": "none"}
 _COSTS: dict[str, tuple[str, str, Callable[[float], str]]] = {
     "gradients": ("gradient evaluations", "gradient_evaluations", format_count),
@@ -319,7 +319,7 @@ class _TablePainter:
             return
         top, thick = self.y + 1.1 * self._line, 0.46 * self._line
         bars = [(column.full, _TRACK)] if column.full else []
-        bars.append((value, dict(_FILLS.get(row.status, _YARDSTICK))))
+        bars.append((value, dict(_FILLS.get(row.status, _REFERENCE_FILL))))
         for end, look in bars:
             start, stop = (x + column.relative_position(at) * width for at in (0, end))
             bar = Rectangle((start, top), stop - start, thick, linewidth=0.6)

@@ -35,7 +35,7 @@ COSTS = {
     "gradients": "per-sample gradient evaluations of all peers",
     "bytes": "total size of all messages",
     "peers": "number of peers that compute, which may include the requester",
-    "time": "simulated time on a real network, not wall time",
+    "time": "duration on the simulated network, not wall time",
 }
 """Names and descriptions of the cost columns."""
 _REFERENCE_MEANING = "the reference to match, trained from scratch on the retain set"
@@ -264,9 +264,9 @@ def _build_table(
     tried: Sequence[Row],
 ) -> ComparisonTable:
     run = view.run
-    yardsticks = [_build_row("before", "before", tried[0].table)]
+    reference_rows = [_build_row("before", "before", tried[0].table)]
     again = (_build_row("retrained", "reference", row.table) for row in tried)
-    yardsticks += [row for row in again if row.scores][:1]
+    reference_rows += [row for row in again if row.scores][:1]
     what = describe_request(request, run.topology.labels)
     if request.kind in ("peer", "class") and not request.is_nothing:
         count = request.size(run.data)
@@ -274,7 +274,7 @@ def _build_table(
         what += f"{count:,} sample{'' if count == 1 else 's'})"
     measured = {metric for row in tried for metric in row.scores}
     shown = [column for column in columns if column.metric in measured]
-    before, *others = (row.scores.get(TRIGGER, math.nan) for row in yardsticks)
+    before, *others = (row.scores.get(TRIGGER, math.nan) for row in reference_rows)
     if others and others[0] > 0.8 * before:  # the retain set also teaches the backdoor
         shown.sort(key=lambda column: column.metric == TRIGGER)
     absent = [
@@ -286,11 +286,11 @@ def _build_table(
         request=request,
         what=what,
         columns=tuple(shown),
-        rows=(*yardsticks, *tried),
+        rows=(*reference_rows, *tried),
         notes=(
             *view.remarks,
             *absent,
-            *dict.fromkeys(_table_notes(run, yardsticks, tried)),
+            *dict.fromkeys(_table_notes(run, reference_rows, tried)),
         ),
     )
 
@@ -310,7 +310,7 @@ def _build_row(
 
 
 def _table_notes(
-    run: TrainedRun, yardsticks: Sequence[Row], tried: Sequence[Row]
+    run: TrainedRun, reference_rows: Sequence[Row], tried: Sequence[Row]
 ) -> Iterator[str]:
     for row in tried:
         if row.outcome and row.outcome.preparation:
@@ -321,13 +321,13 @@ def _table_notes(
                 "simulated time."
             )
     if sign := convergence_warning(run) or _describe_beating_baselines(
-        run, yardsticks, tried
+        run, reference_rows, tried
     ):
         yield (
             f"{UNCONVERGED}: {sign}. Any improvement here comes from further "
             "training, not from unlearning; train for more rounds."
         )
-    if _retraining_changes_nothing(yardsticks):
+    if _retraining_changes_nothing(reference_rows):
         yield (
             "Even retraining hardly changes the forget accuracy, because the retain "
             "set contains similar samples. That column cannot show unlearning here; "
@@ -360,31 +360,33 @@ def _condition_notes(certificate: Certificate) -> Iterator[str]:
 
 
 def _describe_beating_baselines(
-    run: TrainedRun, yardsticks: Sequence[Row], tried: Sequence[Row]
+    run: TrainedRun, reference_rows: Sequence[Row], tried: Sequence[Row]
 ) -> str:
     """Name a protocol that clearly beats the original and retrained model, or ""."""
-    if len(yardsticks) < 2:
+    if len(reference_rows) < 2:
         return ""  # the forget set may have harmed the model
 
     def score(row: Row) -> float:
         value = row.scores.get(f"test-{run.score}", math.nan)
         return value if run.score == "accuracy" else -value
 
-    again = yardsticks[1].scores
+    again = reference_rows[1].scores
     if CLASS in again:  # compare only models that have lost the class
         tried = [r for r in tried if r.scores.get(CLASS, 1) <= again[CLASS] + 0.01]
-        yardsticks = yardsticks[1:]
-    best = max(tried, key=score, default=yardsticks[-1])
-    if is_score_clearly_better(run, score(best), max(map(score, yardsticks))):
+        reference_rows = reference_rows[1:]
+    best = max(tried, key=score, default=reference_rows[-1])
+    if is_score_clearly_better(run, score(best), max(map(score, reference_rows))):
         return f"{best.name} does better on the test set than retraining"
     return ""
 
 
-def _retraining_changes_nothing(yardsticks: Sequence[Row]) -> bool:
+def _retraining_changes_nothing(reference_rows: Sequence[Row]) -> bool:
     """Return whether no column separates the retrained from the original model."""
-    if len(yardsticks) < 2 or {TRIGGER, CLASS} & set(yardsticks[0].scores):
+    if len(reference_rows) < 2 or {TRIGGER, CLASS} & set(reference_rows[0].scores):
         return False
-    before, again = (row.scores.get("forget-accuracy", math.nan) for row in yardsticks)
+    before, again = (
+        row.scores.get("forget-accuracy", math.nan) for row in reference_rows
+    )
     return abs(before - again) < 0.01
 
 

@@ -76,8 +76,8 @@ class NoisyFineTuneExperiment:
         shape, name = (self.sources, starts.shape[2]), self.setting.request.request_id
         noised = starts + reference_noise(shape, noise_std, trees, name)
         rows = self._from_ball_units(noised).to(run.config.torch_dtype)
-        anew = replace(run, config=replace(run.config, rounds=max(rounds, 1)))
-        after = continue_replicas(anew, self._unseen, rows, rounds, trees, begin=0)
+        restarted = replace(run, config=replace(run.config, rounds=max(rounds, 1)))
+        after = continue_replicas(restarted, self._unseen, rows, rounds, trees, begin=0)
         return self._to_ball_units(torch.cat([rows, after.params], dim=1))
 
     def bare(self, params: Tensor, tree: RngTree) -> Tensor:

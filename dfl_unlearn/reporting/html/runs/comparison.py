@@ -143,7 +143,7 @@ def _comparison_row_cells(table: ComparisonTable, row: Row) -> list[object]:
     ]
     if row.cost is None:
         return [
-            h.tag("span", row.name, class_="yardstick"),
+            h.tag("span", row.name, class_="reference-row"),
             *scores,
             *row.cost_cells,
             "",

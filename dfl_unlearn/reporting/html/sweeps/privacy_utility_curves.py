@@ -33,7 +33,7 @@ from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
     plottable_panels,
 )
 
-_YARDSTICKS: tuple[tuple[World, str, str, bool | str], ...] = (
+_REFERENCES: tuple[tuple[World, str, str, bool | str], ...] = (
     ("reference", INK, "dash", True),
     ("before", GREY, "dot", "legendonly"),
 )
@@ -64,7 +64,7 @@ def _panel_variant(panel: PrivacyPanel, colours: Mapping[str, str]) -> dict[str,
     data = [
         reference_line(series, colour, digits, dash)
         | {"name": legend_name(series.name), "visible": visible}
-        for world, colour, dash, visible in _YARDSTICKS
+        for world, colour, dash, visible in _REFERENCES
         for series in panel.reference_lines(world)
     ]
     for k, curve in enumerate(panel.curves):

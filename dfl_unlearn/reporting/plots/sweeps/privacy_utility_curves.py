@@ -103,9 +103,9 @@ def privacy_utility(view: SweepView, figure: Figure) -> None:
 
 def _frame_rows(panel: PrivacyPanel) -> Rows:
     yield from curve_rows(panel.curves, panel=panel.name)
-    yardsticks = (*panel.reference_lines("reference"), *panel.reference_lines("before"))
+    references = (*panel.reference_lines("reference"), *panel.reference_lines("before"))
     same = {"panel": panel.name, "metric": panel.metric, "claim": ""}
-    yield from series_rows(yardsticks, "drawn_at", "mean", **same)
+    yield from series_rows(references, "drawn_at", "mean", **same)
 
 
 def _legend_name(curve: SweepCurve) -> str:

@@ -28,8 +28,8 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk import Route
 _BALL_ROUNDING = 1e-9  # exceeds the rounding error of norms and quotients
 _MOSTLY_NOISE = 0.1
 _LEARNS_AGAIN = (
-    "rr-du adds so much noise that it effectively retrains from scratch, so the "
-    "result hardly depends on ε."
+    "The initial noise of rr-du erases the trained model, and the random walk then "
+    "relearns it. The result therefore hardly depends on ε."
 )
 
 
