@@ -12,7 +12,7 @@ import time
 from types import SimpleNamespace
 
 from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate
-from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.messages.simulated_time import TrainingClock
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.models.zoo import models

@@ -37,12 +37,13 @@ from dfl_unlearn import (
     SimulationConfig,
     load_topology,
 )
-from dfl_unlearn.engine import resources
+from dfl_unlearn.engine import available_resources
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.ray import runtime
 from dfl_unlearn.engine.ray.backend import RayBackend
-from dfl_unlearn.engine.ray.environment import (
+from dfl_unlearn.engine.ray.env_var_isolation import (
     temporary_ray_env_vars,
-    without_api_server,
+    without_dashboard,
 )
 from dfl_unlearn.engine.ray.runtime import check_loopback, ray_sockets
 from dfl_unlearn.engine.rounds.shard import split_mixing_matrix
@@ -50,7 +51,6 @@ from dfl_unlearn.engine.scoring.sampled_estimate import (
     estimated_consensus_distance,
     estimated_scores,
 )
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
@@ -113,7 +113,7 @@ def two_nodes(workers: int) -> Iterator[None]:
 
         cluster = Cluster()
         try:
-            with without_api_server(ray):
+            with without_dashboard(ray):
                 cluster.add_node(**node, include_dashboard=False)
                 cluster.add_node(**node)
             check_loopback(ray_sockets(set()))
@@ -153,7 +153,9 @@ def measure(job: Job, kernel: str, rounds: int) -> tuple[float, float, float]:
 
 def fit(seconds: dict[Job, float]) -> np.ndarray:
     """Fit the costs by least relative error, and print the quality of the fit."""
-    amounts = {job: job.amounts(resources.default_worker_count()) for job in seconds}
+    amounts = {
+        job: job.amounts(available_resources.default_worker_count()) for job in seconds
+    }
     shares = np.array([amounts[job] / seconds[job] for job in seconds if job.fitted])
     unit = shares.max(axis=0)
     costs = nnls(shares / unit, np.ones(len(shares)))[0] / unit

@@ -30,7 +30,7 @@ from tables import write_table
 from dfl_unlearn import ExecutionConfig, SimulationConfig, simulate
 from dfl_unlearn.engine.device import device_name
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.training.device_memory import gpu_memory_breakdown
+from dfl_unlearn.engine.training.gpu_memory_estimate import gpu_memory_breakdown
 from dfl_unlearn.errors import DflUnlearnError
 
 JOBS = {"mlp": 1000, "small-cnn": 100}

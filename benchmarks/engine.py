@@ -29,18 +29,18 @@ from torch import nn
 
 from dfl_unlearn.data.peers import PeerData, TensorBatch
 from dfl_unlearn.engine.backend import Backend
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
 from dfl_unlearn.engine.config import (
     ExecutionConfig,
     KernelName,
     LocalSteps,
     SimulationConfig,
 )
-from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.ray.backend import RayBackend
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.inline_backend import Inline
-from dfl_unlearn.engine.setup import EngineSetup
-from dfl_unlearn.engine.threads import blas_report, limited_threads
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
@@ -194,7 +194,7 @@ class Engine:
             record=RecordPlan(parts=frozenset({"gradient_norms"})),
         )
         model, rng = model_of(job), RngTree(0)
-        config = select_kernel(data, model, config)
+        config = with_auto_kernel_resolved(data, model, config)
         self.backend: Backend = Inline()
         if workers > 1:
             # Recovery checkpoints are infrequent, as in a long run.

@@ -29,13 +29,13 @@ from dfl_unlearn import (
     TrainedRun,
     simulate,
 )
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.evaluation_history import (
     peer_scores,
-    scores_and_consensus,
+    scores_and_consensus_distance,
 )
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.scoring.sampled_estimate import ROWS, estimated_scores
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.rng import RngTree
 
 
@@ -94,13 +94,15 @@ def overlap(run: TrainedRun) -> None:
     engine.start(setup, run.state)
 
     def in_turn(t: int) -> None:
-        scores_and_consensus(setup, engine.glance(), arithmetic=used)
+        scores_and_consensus_distance(setup, engine.glance(), arithmetic=used)
         engine.advance(t)
 
     def together(t: int) -> None:
         with ThreadPoolExecutor(1) as pool:
             state = engine.gather()
-            done = pool.submit(scores_and_consensus, setup, state, arithmetic=used)
+            done = pool.submit(
+                scores_and_consensus_distance, setup, state, arithmetic=used
+            )
             engine.advance(t)
             done.result()
 

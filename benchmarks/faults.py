@@ -13,6 +13,8 @@ import numpy as np
 
 from dfl_unlearn import PeerData, load_topology
 from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.plan import (
     Delay,
@@ -22,8 +24,6 @@ from dfl_unlearn.engine.failures.plan import (
     Straggler,
 )
 from dfl_unlearn.engine.rounds.inline_backend import Inline
-from dfl_unlearn.engine.setup import EngineSetup
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state

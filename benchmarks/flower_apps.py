@@ -29,10 +29,10 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
+from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.engine.resources import cores
 from dfl_unlearn.flower import _compat, run_app
-from dfl_unlearn.flower.apps import load_app
+from dfl_unlearn.flower.app_loading import load_app
 
 PEERS = 8
 SIZES = ((100_000, 40, 3), (814_000, 10, 15), (10_000_000, 3, 150))  # rounds, aim in ms

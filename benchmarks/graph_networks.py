@@ -23,7 +23,7 @@ from torch_geometric import nn as geometric
 
 from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel
-from dfl_unlearn.models.modules.dropout import dropout_enabled
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.rng import RngTree
 
 BACKBONES = {"gcn": Gcn(), "gat": Gat()}

@@ -19,8 +19,8 @@ import numpy as np
 from engine import Engine, make_data, seconds
 from tables import verdict, write_table
 
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.kernels import stacked
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.tracing.influence_trace import influence_bounds, influence_matrix
 

@@ -22,8 +22,8 @@ from torch import nn
 from dfl_unlearn import ExecutionConfig, FlatModel, LocalSteps, simulate
 from dfl_unlearn.engine.kernels.compiled import CompiledKernel
 from dfl_unlearn.engine.kernels.selection import (
+    requested_or_default_kernel,
     require_compiled_program,
-    resolve_kernel,
 )
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.shard import Shard
@@ -106,7 +106,7 @@ def main() -> None:
         print(f"{name}, ms:", ", ".join(f"{k} {ms:.1f}" for k, ms in found.items()))
     write_table("kernel_parts", table)
     for name, job in other_steps():
-        usual = resolve_kernel(job.model, job.config)
+        usual = requested_or_default_kernel(job.model, job.config)
         theirs, ours = (
             milliseconds(replace(job, config=replace(job.config, kernel=k)))["round"]
             for k in (usual, "compiled")

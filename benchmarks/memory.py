@@ -104,7 +104,7 @@ def one(name: str) -> dict[str, Any]:
     """Train one size in this process and return its measurements."""
     from dfl_unlearn import SimulationConfig, load_topology, simulate
     from dfl_unlearn.engine.config import ExecutionConfig
-    from dfl_unlearn.engine.training.memory_estimate import training_memory
+    from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
     from dfl_unlearn.models.zoo import models
 
     size = SIZES[name]
@@ -119,7 +119,7 @@ def one(name: str) -> dict[str, Any]:
         if size.workers
         else ExecutionConfig()
     )
-    estimate = training_memory(
+    estimate = peak_training_memory(
         data, model, config, execution, stored=size.folder, topology=topology
     )
     print(estimate, file=sys.stderr)

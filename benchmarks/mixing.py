@@ -19,9 +19,9 @@ import torch
 from engine import Engine, make_data
 from tables import verdict, write_table
 
-from dfl_unlearn._core.arrays import empty_rows
-from dfl_unlearn.engine.rounds.gossip import as_csr, mix
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn._core.arrays import allocate_uninitialized
+from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 from dfl_unlearn.topology.files import load_topology
 
 PEERS, PARAMETERS, AIMS = 1000, 50_890, {"ring": 2.5, "random-regular": 6.5}
@@ -34,7 +34,9 @@ def seconds(work) -> float:
 
 
 def mixing() -> list[dict[str, object]]:
-    state, buffer = (empty_rows((PEERS, PARAMETERS), torch.float32) for _ in range(2))
+    state, buffer = (
+        allocate_uninitialized((PEERS, PARAMETERS), torch.float32) for _ in range(2)
+    )
     state.copy_(torch.randn(state.shape, generator=torch.Generator().manual_seed(0)))
     rows: list[dict[str, object]] = []
     for name, aim in AIMS.items():

@@ -36,8 +36,8 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
+from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
 TRIGGER = Trigger(size=2)

@@ -26,7 +26,7 @@ from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate, unl
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.reporting.report import write_report
 from dfl_unlearn.reporting.results.figures.influence_matrix import pairwise_influence
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 def example(peers, rounds):

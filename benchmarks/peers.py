@@ -32,8 +32,8 @@ if __name__ == "__main__":  # for all sides; see engine.py on OPENBLAS_CORETYPE
 import numpy as np
 from tables import write_table
 
+from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.engine.config import KernelName
-from dfl_unlearn.engine.resources import cores
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
 HEAD = (

@@ -26,14 +26,14 @@ from engine import BATCH, RATE, make_data, model_of
 
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import Backend
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.ray.auto_backend import Auto
 from dfl_unlearn.engine.ray.backend import RayBackend
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.inline_backend import Inline
-from dfl_unlearn.engine.setup import EngineSetup
-from dfl_unlearn.engine.threads import blas_report, limited_threads
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
 from dfl_unlearn.topology.files import load_topology

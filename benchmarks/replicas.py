@@ -21,7 +21,7 @@ from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.tracing.independent_trainings import train_replicas
+from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 
 REPEATS = 3
 
@@ -65,7 +65,7 @@ def main() -> None:
         ratios = []
         for _ in range(REPEATS):
             began = time.perf_counter()
-            together = train_replicas(run, trees).params
+            together = retrain_replicas_from_scratch(run, trees).params
             middle = time.perf_counter()
             alone = torch.stack(
                 [

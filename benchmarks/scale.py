@@ -22,7 +22,10 @@ from dfl_unlearn import (
     load_topology,
     simulate,
 )
-from dfl_unlearn.engine.training.memory_estimate import resident_memory, training_memory
+from dfl_unlearn.engine.training.memory_estimate import (
+    peak_training_memory,
+    resident_memory,
+)
 from dfl_unlearn.rng import RngTree
 
 
@@ -58,7 +61,9 @@ def main() -> None:
         callbacks=[stamps],
         folder=args.folder,
     )
-    estimate = training_memory(data, run.model, config, shown, stored=bool(args.folder))
+    estimate = peak_training_memory(
+        data, run.model, config, shown, stored=bool(args.folder)
+    )
     figures = {
         "data (s)": to_deal,
         "network (s)": to_link,

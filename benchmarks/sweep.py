@@ -20,7 +20,7 @@ import time
 from pathlib import Path
 
 from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 BASE = {
     "topology": {"use": "ring", "n": 8},

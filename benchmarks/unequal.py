@@ -17,7 +17,7 @@ import numpy as np
 from engine import SAMPLES, Engine, make_data, seconds
 from tables import verdict, write_table
 
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.topology.files import load_topology
 
 PEERS, TURNS = 1000, 31

@@ -38,7 +38,7 @@ _TOPICS = {
         "FlatModel": "dfl_unlearn.models.flat",
         "zoo": "dfl_unlearn.models.zoo",
         "linearized": "dfl_unlearn.models.linearize",
-        "train_ordinary": "dfl_unlearn.unlearning.from_linearized",
+        "train_ordinary": "dfl_unlearn.unlearning.network_from_linearized",
     },
     "Training": {
         "simulate": "dfl_unlearn.simulation.simulator",
@@ -101,19 +101,19 @@ _TOPICS = {
         "Langevin": "dfl_unlearn.unlearning.protocols.baselines.langevin",
     },
     "Evaluation": {
-        "compare": "dfl_unlearn.experiment.comparison",
-        "ProtocolComparison": "dfl_unlearn.experiment.comparison",
+        "compare": "dfl_unlearn.experiment.compare_protocols",
+        "ProtocolComparison": "dfl_unlearn.experiment.compare_protocols",
         "evaluate": "dfl_unlearn.evaluation.view",
         "write_report": "dfl_unlearn.reporting.report",
     },
     "Figures": {
         "plot": "dfl_unlearn.reporting.plots",
         "PaperFigure": "dfl_unlearn.reporting.plots.paper.figure",
-        "animate": "dfl_unlearn.reporting.plots.animation",
+        "animate": "dfl_unlearn.reporting.plots.influence_animation",
         "influence": "dfl_unlearn.tracing.peer_influence",
-        "Reach": "dfl_unlearn.tracing.reach",
+        "Reach": "dfl_unlearn.tracing.reach_time_summary",
         "save_figures": "dfl_unlearn.reporting.plots",
-        "ResultsView": "dfl_unlearn.reporting.results.view",
+        "ResultsView": "dfl_unlearn.reporting.results.run_view",
     },
     "Flower": {
         "run_app": "dfl_unlearn.flower",
@@ -128,8 +128,8 @@ _TOPICS = {
     "Sweeps": {
         "Sweep": "dfl_unlearn.experiment.sweeps.plan",
         "run_sweep": "dfl_unlearn.experiment.sweeps.run",
-        "failed_cases": "dfl_unlearn.experiment.sweeps.failures",
-        "SweepView": "dfl_unlearn.reporting.results.sweep",
+        "failed_cases": "dfl_unlearn.experiment.sweeps.failure_log",
+        "SweepView": "dfl_unlearn.reporting.results.sweep_view",
     },
     "Extension points": {
         "topologies": "dfl_unlearn.topology.generators",
@@ -281,11 +281,11 @@ __all__ = [  # noqa: RUF022
 if TYPE_CHECKING:
     from dfl_unlearn.accounting.bounds.prv_crosscheck import second_opinion
     from dfl_unlearn.accounting.certificate import Certificate
+    from dfl_unlearn.data.backdoor_trigger import Trigger
     from dfl_unlearn.data.extractors.interface import FeatureOptions
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.data.peers import PeerData
     from dfl_unlearn.data.poisoning import backdoored
-    from dfl_unlearn.data.trigger import Trigger
     from dfl_unlearn.engine.config import (
         ExecutionConfig,
         LocalSteps,
@@ -299,7 +299,7 @@ if TYPE_CHECKING:
         SignFlip,
     )
     from dfl_unlearn.engine.failures.plan import FaultPlan
-    from dfl_unlearn.engine.messages.network_clock import NetworkClock
+    from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
     from dfl_unlearn.engine.record.plan import RecordPlan
     from dfl_unlearn.engine.run import TrainedRun
     from dfl_unlearn.engine.state import PeerState
@@ -319,8 +319,8 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.training.loop import continue_training
     from dfl_unlearn.evaluation.metrics import measures, metrics
     from dfl_unlearn.evaluation.view import EvaluationView, evaluate
-    from dfl_unlearn.experiment.comparison import ProtocolComparison, compare
-    from dfl_unlearn.experiment.sweeps.failures import failed_cases
+    from dfl_unlearn.experiment.compare_protocols import ProtocolComparison, compare
+    from dfl_unlearn.experiment.sweeps.failure_log import failed_cases
     from dfl_unlearn.experiment.sweeps.plan import Sweep
     from dfl_unlearn.experiment.sweeps.run import run_sweep
     from dfl_unlearn.flower import (
@@ -336,12 +336,12 @@ if TYPE_CHECKING:
     from dfl_unlearn.models.linearize import linearized
     from dfl_unlearn.models.zoo import models as zoo
     from dfl_unlearn.reporting.plots import plot, save_figures
-    from dfl_unlearn.reporting.plots.animation import animate
+    from dfl_unlearn.reporting.plots.influence_animation import animate
     from dfl_unlearn.reporting.plots.paper.figure import PaperFigure, keep_rows
     from dfl_unlearn.reporting.report import write_report
     from dfl_unlearn.reporting.results.flower_app import AppView
-    from dfl_unlearn.reporting.results.sweep import SweepView
-    from dfl_unlearn.reporting.results.view import ResultsView
+    from dfl_unlearn.reporting.results.run_view import ResultsView
+    from dfl_unlearn.reporting.results.sweep_view import SweepView
     from dfl_unlearn.rng import RngTree
     from dfl_unlearn.simulation.simulator import load_run, resume, simulate
     from dfl_unlearn.topology.files import load_topology
@@ -356,11 +356,11 @@ if TYPE_CHECKING:
     from dfl_unlearn.topology.time_varying.matching import RandomMatching
     from dfl_unlearn.topology.time_varying.mobility import Mobility
     from dfl_unlearn.tracing.peer_influence import influence
-    from dfl_unlearn.tracing.reach import Reach
+    from dfl_unlearn.tracing.reach_time_summary import Reach
     from dfl_unlearn.unlearning.apply import unlearn
     from dfl_unlearn.unlearning.contracts import Cost, Outcome, methods, protocols
-    from dfl_unlearn.unlearning.from_linearized import train_ordinary
     from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+    from dfl_unlearn.unlearning.network_from_linearized import train_ordinary
     from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
     from dfl_unlearn.unlearning.protocols.baselines.certified_removal import (
         CertifiedRemoval,

@@ -44,8 +44,8 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
+from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip

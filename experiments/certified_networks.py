@@ -41,9 +41,9 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn.accounting.amplification_conditions import sampled_gaussian
 from dfl_unlearn.accounting.group_privacy import group_curve
-from dfl_unlearn.accounting.subsampling import sampled_gaussian
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.frozen_features import frozen_features
 from dfl_unlearn.engine.config import KernelName, LocalSteps
@@ -55,7 +55,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import logistic, mlp, small_cnn
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.from_linearized import train_ordinary
+from dfl_unlearn.unlearning.network_from_linearized import train_ordinary
 from dfl_unlearn.unlearning.protocols.newton.variant import UNNOISED
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
 
@@ -180,7 +180,7 @@ def shared_out(
     source = datasets.build(dataset)
 
     def taken(rows: Any, index: Any) -> tuple[torch.Tensor, torch.Tensor]:
-        x = as_features(rows.inputs[index], torch.float32)
+        x = as_float_inputs(rows.inputs[index], torch.float32)
         if dataset == "mnist":
             x = torch.nn.functional.avg_pool2d(x.reshape(-1, 28, 28)[:, 2:-2, 2:-2], 2)
         return x.flatten(1), rows.labels[index]

@@ -41,8 +41,8 @@ from method_cases import CONTROLS, PLACES, TRAININGS, Case, Prepared, lines, pre
 from method_recipes import Method, with_batches
 from settings import check_names, choose, folder_of, processes
 
-from dfl_unlearn._core.files.atomic import write_file
-from dfl_unlearn.engine.resources import cores
+from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.benchmark import (
     Comparison,
@@ -51,7 +51,7 @@ from dfl_unlearn.evaluation.benchmark import (
     read_lines,
     write_lines,
 )
-from dfl_unlearn.reporting.plots.benchmark import DUAL, gap_against_cost
+from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import DUAL, gap_against_cost
 from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.single_model.interface import methods

@@ -46,8 +46,8 @@ from forget_sets import SETTINGS, VERSION
 from protocol_cases import METRICS, Case, lines, local_methods
 from settings import check_names, choose, folder_of, processes
 
-from dfl_unlearn._core.files.atomic import write_file
-from dfl_unlearn.engine.resources import cores
+from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.benchmark import (
     CONTROLS,
@@ -57,7 +57,7 @@ from dfl_unlearn.evaluation.benchmark import (
     read_lines,
     write_lines,
 )
-from dfl_unlearn.reporting.plots.benchmark import gap_against_cost
+from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import gap_against_cost
 from dfl_unlearn.unlearning.protocol_json import form_of
 
 FORMAT = 3

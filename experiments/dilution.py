@@ -58,7 +58,7 @@ from dfl_unlearn.reporting.plots._style import (
 from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
-from dfl_unlearn.unlearning.requests.dilution import (
+from dfl_unlearn.unlearning.requests.correction_dilution import (
     Dilution,
     dilution_weights,
     follow_correction,

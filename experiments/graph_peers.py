@@ -31,14 +31,14 @@ from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.network_verification import forget_at_peer
+from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import GraphParts, partition_graph, peers_of
 from dfl_unlearn.graph.verify import Verifier
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
-from dfl_unlearn.unlearning.requests.dilution import dilution_weights
+from dfl_unlearn.unlearning.requests.correction_dilution import dilution_weights
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,7 +28,7 @@ import pandas as pd
 from settings import check_names, choose, folder_of, processes
 
 from dfl_unlearn import ForgetRequest
-from dfl_unlearn.engine.resources import cores
+from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.graph.datasets import NAMES, load_graph
 from dfl_unlearn.graph.evidence.retraining_distance import MEASURES

@@ -27,8 +27,8 @@ from scipy.sparse import csr_array
 from settings import choose, folder_of
 
 from dfl_unlearn import load_topology
-from dfl_unlearn.engine.rounds.gossip import as_csr, average
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.lora_aggregation import Aggregation
 from dfl_unlearn.language.models import LoraModel

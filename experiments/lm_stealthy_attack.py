@@ -24,7 +24,7 @@ import pandas as pd
 import torch
 from settings import choose, folder_of, side_by_side
 
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.methods.npo import Npo
 from dfl_unlearn.language.methods.scope_aware import ScopeAware
@@ -33,7 +33,7 @@ from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import QAPair
 from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack
 from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
-from dfl_unlearn.language.training.steps import TextSteps
+from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 
 GONE, KNOWN = 8, 40  # questions about the first two authors, and about all ten

@@ -25,7 +25,7 @@ import pandas as pd
 import torch
 from settings import choose, folder_of, side_by_side
 
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.methods.npo import Npo
 from dfl_unlearn.language.metrics import (
@@ -39,7 +39,7 @@ from dfl_unlearn.language.models import LanguageModel, LoraModel
 from dfl_unlearn.language.texts import QAPair
 from dfl_unlearn.language.threats.relearning_attacks import relearned, still_told
 from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
-from dfl_unlearn.language.training.steps import TextSteps
+from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 

@@ -34,7 +34,7 @@ from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.requests.dilution import gossip_once
+from dfl_unlearn.unlearning.requests.correction_dilution import gossip_once
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 Place = Literal["one model", "at a peer", "at a peer, mixed"]

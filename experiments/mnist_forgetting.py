@@ -36,9 +36,9 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.smoothness import largest_eigenvalue
 from dfl_unlearn.models.zoo import models

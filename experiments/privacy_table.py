@@ -6,8 +6,8 @@ from typing import Any
 
 import pandas as pd
 
-from dfl_unlearn._core.files.atomic import to_json
-from dfl_unlearn.reporting.results.sweep import Attempt, Case, SweepView
+from dfl_unlearn._core.files.atomic_write import to_json
+from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.contracts import label_of
 from dfl_unlearn.unlearning.protocol_json import protocol_of

@@ -24,8 +24,8 @@ from dfl_unlearn import (
     write_report,
 )
 from dfl_unlearn.reporting.plots import save_figures
-from dfl_unlearn.reporting.plots.animation import write_influence_gif
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.plots.influence_animation import write_influence_gif
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 @dataclass(frozen=True, kw_only=True)

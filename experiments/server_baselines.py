@@ -30,8 +30,8 @@ from dfl_unlearn import (
     load_topology,
     simulate,
 )
+from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.unlearning.contracts import unlearners
 
 NETWORKS = ("server", "ring", "4-regular")

@@ -20,11 +20,11 @@ from typing import Any, TypeVar
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
-from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.files.config_file import parse_override
-from dfl_unlearn._core.signals import exit_with_parent
+from dfl_unlearn._core.graceful_shutdown import exit_with_parent
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 R = TypeVar("R")
 S = TypeVar("S")

@@ -60,7 +60,7 @@ from dfl_unlearn.reporting.plots.sweeps import (
     save_sweep_figures,
 )
 from dfl_unlearn.reporting.report import write_report
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 CURVES = ("rewinding", "descent", "private")
 """Sweeps that form the curves; the others vary a factor of the noise."""

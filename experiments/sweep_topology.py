@@ -45,7 +45,7 @@ from settings import choose, folder_of, told_missing
 from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
 from dfl_unlearn.reporting.plots.sweeps import save_sweep_figures
 from dfl_unlearn.reporting.report import write_report
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 SPREADING = ("spectral-gap", "front-time", "effective-spread")
 COSTS = (

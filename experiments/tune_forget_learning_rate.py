@@ -33,7 +33,7 @@ from method_recipes import Method, Recipes, with_batches, with_rates
 from numpy.typing import NDArray
 from settings import check_names, choose, folder_of, processes
 
-from dfl_unlearn.engine.resources import cores
+from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.unlearning.single_model.interface import methods
 

@@ -24,7 +24,7 @@ import pandas as pd
 import torch
 from settings import choose, folder_of
 
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.methods.idk import Idk
 from dfl_unlearn.language.methods.kl_min import KlMin
@@ -40,7 +40,7 @@ from dfl_unlearn.language.multimodal.tiny import (
     trained_model,
 )
 from dfl_unlearn.language.texts import QAPair
-from dfl_unlearn.language.training.steps import TextSteps
+from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 

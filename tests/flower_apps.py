@@ -17,7 +17,7 @@ from dfl_unlearn.flower.client_calls import (
     call_client_app,
     copy_records,
 )
-from dfl_unlearn.flower.grid import LocalGrid
+from dfl_unlearn.flower.in_process_grid import LocalGrid
 from dfl_unlearn.rng import RngTree
 
 DIGITS = Path(__file__).parents[1] / "experiments" / "flower_app"

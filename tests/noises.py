@@ -20,7 +20,7 @@ def noise_of(
         if entry.request_id == outcome.request.request_id
     }
     entry = list(releases.values())[at]
-    return release.keyed_noise(
+    return release.simulated_unit_noise(
         entry, shape or (outcome.run.model.size,), outcome.run.rng
     )
 
@@ -29,7 +29,7 @@ def share_noise(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give all attempts the same noise, so that their outcomes can be compared."""
     monkeypatch.setattr(
         release,
-        "keyed_noise",
+        "simulated_unit_noise",
         lambda entry, shape, rng: rng.normal(shape, "unlearn-noise", draw=entry.draw),
     )
 

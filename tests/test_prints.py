@@ -10,7 +10,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 @pytest.fixture(scope="module")

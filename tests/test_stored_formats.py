@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
-from dfl_unlearn._core.stored_fields import stored_fields, stored_options
+from dfl_unlearn._core.settings_serialization import stored_fields, stored_options
 from dfl_unlearn.errors import (
     ConfigError,
     ConfigMismatchError,
@@ -19,12 +19,12 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import (
     experiment_from_dict,
+    experiment_to_dict,
     load_experiment,
     read_stored_experiment,
     resolved_requests,
     resume_experiment,
     run_experiment,
-    to_config,
 )
 from dfl_unlearn.experiment.sweeps import Sweep, case_name, run_sweep
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
@@ -93,8 +93,8 @@ def test_a_stored_experiment_keeps_a_default_that_is_another_one_by_now():
     now = experiment_from_dict(table)
     then = read_stored_experiment(table)
     assert then.data.fields == {"statistics": "train"} != now.data.fields
-    assert experiment_from_dict(to_config(then)) == then
-    assert experiment_from_dict(to_config(now)) == now
+    assert experiment_from_dict(experiment_to_dict(then)) == then
+    assert experiment_from_dict(experiment_to_dict(now)) == now
     assert case_name(then) != case_name(now)
 
 
@@ -156,7 +156,7 @@ def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
         {"forget": forget, "unlearning": [stored, {"use": "fine-tune"}]}
     )
     assert then.unlearning == (last, FineTune())  # the second was added by a user
-    assert experiment_from_dict(to_config(then)) == then
+    assert experiment_from_dict(experiment_to_dict(then)) == then
 
 
 @pytest.mark.parametrize("as_object", [False, True])

@@ -14,7 +14,7 @@ from dfl_unlearn.data.formats.data_directory import search_folders
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from unittest import mock
 import numpy as np
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.accounting.noise.release import GaussianRelease, keyed_noise
+from dfl_unlearn.accounting.noise.release import GaussianRelease, simulated_unit_noise
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
@@ -129,7 +129,7 @@ def watching():
 
     def released(self, value, *, ledger, rng, **fields):
         noised = release(self, value, ledger=ledger, rng=rng, **fields)
-        noise = keyed_noise(ledger.entries[-1], tuple(value.shape), rng)
+        noise = simulated_unit_noise(ledger.entries[-1], tuple(value.shape), rng)
         seen.releases.append((value.detach().clone().double(), self.sensitivity, noise))
         return noised
 

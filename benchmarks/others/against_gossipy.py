@@ -23,7 +23,7 @@ import torch
 from matplotlib.figure import Figure
 
 from dfl_unlearn import LocalSteps, PeerData, SimulationConfig, simulate
-from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
 
 PEERS = 100

@@ -18,7 +18,7 @@ from gossipy.model import TorchModel, handler, nn, sampling
 from gossipy.node import PartitioningBasedNode
 from torch.nn.utils import parameters_to_vector
 
-from dfl_unlearn.engine.rounds.gossip import as_csr, mix
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 
 if TYPE_CHECKING:
     from others.job import Job

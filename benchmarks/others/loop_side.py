@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn import LocalSteps, PeerData, Topology
-from dfl_unlearn.engine.rounds.gossip import as_csr, mix
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 
 if TYPE_CHECKING:
     from others.job import Job

@@ -13,14 +13,14 @@ IMAGE_SCALE = 255.0
 _CPU = torch.device("cpu")
 
 
-def as_features(inputs: Tensor, dtype: torch.dtype) -> Tensor:
+def as_float_inputs(inputs: Tensor, dtype: torch.dtype) -> Tensor:
     """Convert inputs to floats, dividing uint8 by 255; copies only if needed."""
     if inputs.dtype == torch.uint8:
         return inputs.to(dtype) / IMAGE_SCALE
     return inputs.to(dtype)
 
 
-def empty_rows(
+def allocate_uninitialized(
     shape: tuple[int, ...], dtype: torch.dtype, device: torch.device = _CPU
 ) -> Tensor:
     """Allocate an uninitialised tensor, using huge pages for large CPU tensors.
@@ -45,10 +45,10 @@ def raw_bytes(array: Tensor | NDArray[np.generic]) -> memoryview:
 
 
 def take_rows(rows: Tensor, index: NDArray[np.int64]) -> Tensor:
-    """Copy the selected rows into a tensor allocated by ``empty_rows``."""
+    """Copy the selected rows into a tensor allocated by ``allocate_uninitialized``."""
     if rows.device != _CPU:
         return rows[torch.from_numpy(index)]
-    out = empty_rows((len(index), *rows.shape[1:]), rows.dtype)
+    out = allocate_uninitialized((len(index), *rows.shape[1:]), rows.dtype)
     np.take(rows.numpy(), index, axis=0, out=out.numpy(), mode="clip")
     return out
 
@@ -61,7 +61,7 @@ def put_rows(rows: Tensor, index: NDArray[np.int64], values: Tensor) -> None:
         rows[torch.from_numpy(index)] = values
 
 
-def gather_rows(
+def gather_rows_as_floats(
     store: NDArray[np.generic], index: NDArray[np.intp], out: NDArray[np.floating]
 ) -> None:
     """Copy rows of a store into a float buffer, dividing uint8 by 255.

@@ -269,7 +269,7 @@ class _TableParser:
         self, settings: dict[str, Setting], table: dict[str, Any], path: str
     ) -> dict[str, Any]:
         def readable(key: str) -> bool:
-            return _is_configurable(settings[key].annotation, self.registries)
+            return _can_be_set_in_file(settings[key].annotation, self.registries)
 
         known = {key for key in table if key in settings and readable(key)}
         for key in table:
@@ -370,7 +370,9 @@ def _is_scalar_type(annotation: Any, registries: Mapping[Any, Registry[Any]]) ->
     )
 
 
-def _is_configurable(annotation: Any, registries: Mapping[Any, Registry[Any]]) -> bool:
+def _can_be_set_in_file(
+    annotation: Any, registries: Mapping[Any, Registry[Any]]
+) -> bool:
     """Return whether a value of this type can be specified in a file."""
     return any(
         member in _WORDS

@@ -19,10 +19,13 @@ from typing import Any, Literal, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption, Source, State
-from dfl_unlearn._core.files.corruption import SENSELESS
+from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.accounting.evidence import redact_assumption, strip_measured_values
+from dfl_unlearn.accounting.certificate_evidence import (
+    strip_measured_values,
+    without_measured_value,
+)
 from dfl_unlearn.accounting.gaussian import gaussian_delta
 from dfl_unlearn.accounting.ledger.entries import (
     SCOPES,
@@ -476,9 +479,10 @@ def certify(
 
     Returns:
         The certificate, with a note if epsilon exceeds 10. For a measured assumption it
-        records only whether it held; see ``accounting.evidence`` for the values.
+        records only whether it held; see ``accounting.certificate_evidence`` for the
+        values.
     """
-    assumptions = [redact_assumption(each) for each in assumptions]
+    assumptions = [without_measured_value(each) for each in assumptions]
     status = status_from_assumptions(
         assumptions, adaptive=adaptive, kept_state=kept_state, exact=exact
     )
@@ -525,7 +529,7 @@ def certify(
     )
 
 
-def mark_pending(
+def downgrade_to_pending(
     certificate: Certificate, peers: Sequence[int], text: str
 ) -> Certificate:
     """Downgrade a certificate to ``pending`` because some peers are not corrected.

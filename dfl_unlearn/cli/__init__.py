@@ -15,7 +15,7 @@ import typer
 from typer.core import TyperArgument, TyperCommand
 
 from dfl_unlearn import __version__
-from dfl_unlearn._core.signals import StoppedError, raise_on_signals
+from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
 from dfl_unlearn.cli.commands import (
     audit,
     demo,
@@ -30,7 +30,7 @@ from dfl_unlearn.cli.commands import (
     sweep,
     unlearn,
 )
-from dfl_unlearn.cli.output import clean_lines, common, logs_to_stderr, print_error
+from dfl_unlearn.cli.output import common, logs_to_stderr, print_error, printable_lines
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, ResourceError
 
 __all__ = ["app", "main"]
@@ -83,10 +83,10 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     except DflUnlearnError as error:
         if common.debug:
             raise
-        print_error(f"{type(error).__name__}: {clean_lines(str(error))}")
+        print_error(f"{type(error).__name__}: {printable_lines(str(error))}")
         sys.exit(error.exit_code)
     except StoppedError as stop:
-        print_error(clean_lines(str(stop)))
+        print_error(printable_lines(str(stop)))
         sys.exit(stop.exit_code)
     except KeyboardInterrupt:
         print_error("interrupted; completed work is not lost")
@@ -97,7 +97,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         if _is_out_of_memory(error):
             print_error(
                 "ResourceError: out of memory "
-                f"({clean_lines(str(error)) or 'allocation failed'}); use fewer "
+                f"({printable_lines(str(error)) or 'allocation failed'}); use fewer "
                 "peers, a smaller model or smaller block_peers"
             )
             sys.exit(ResourceError.exit_code)
@@ -110,7 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         import platform
 
         print_error(
-            f"internal error: {type(error).__name__}: {clean_lines(str(error))}\n"
+            f"internal error: {type(error).__name__}: {printable_lines(str(error))}\n"
             f"Please report it with the command you typed (dfl-unlearn {__version__}, "
             f"Python {platform.python_version()}, {platform.platform()}); --debug "
             "shows the traceback."

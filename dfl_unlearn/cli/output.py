@@ -37,10 +37,10 @@ class SanitizingFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the formatted, sanitized record."""
-        return clean_lines(super().format(record))
+        return printable_lines(super().format(record))
 
 
-def clean_lines(text: str) -> str:
+def printable_lines(text: str) -> str:
     """Return text without control characters except line ends."""
     return "\n".join(strip_control_chars(line) for line in text.split("\n"))
 
@@ -75,14 +75,16 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
 
     if common.as_json:
         return
-    print_block(comparison_lines([outcome], [table]))
+    print_paragraph(comparison_lines([outcome], [table]))
     for note in outcome.notes:
         print_info(f"  {note}")
     print_info("")
     if outcome.certificate is None:
-        print_result(f"{outcome.label} has no certificate and gives no guarantee")
+        print_even_if_quiet(
+            f"{outcome.label} has no certificate and gives no guarantee"
+        )
     else:
-        print_result(str(outcome.certificate))
+        print_even_if_quiet(str(outcome.certificate))
 
 
 def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
@@ -115,7 +117,7 @@ def display_path(path: Path) -> str:
 
 def json_text(value: Mapping[str, Any] | dict[str, Any]) -> str:
     """Return a JSON document."""
-    from dfl_unlearn.reporting.results.view import plain
+    from dfl_unlearn.reporting.results.run_view import plain
 
     return json.dumps(_replace_nonfinite(plain(value)), indent=2, allow_nan=False)
 
@@ -131,7 +133,7 @@ def _replace_nonfinite(value: Any) -> Any:
     return value
 
 
-def print_block(lines: Sequence[str]) -> None:
+def print_paragraph(lines: Sequence[str]) -> None:
     """Print lines after a blank line, unless ``--quiet`` is set."""
     for line in ("", *lines) if lines else ():
         print_info(line)
@@ -146,17 +148,17 @@ def print_results_path(folder: Path, *, page: bool = False) -> None:
 def print_info(line: str) -> None:
     """Print a line unless ``--quiet`` is set."""
     if not common.quiet:
-        print_result(line)
+        print_even_if_quiet(line)
 
 
-def print_result(text: str) -> None:
+def print_even_if_quiet(text: str) -> None:
     """Print text to standard output, even with ``--quiet``."""
     if sys.stdout is not None:  # it may have been closed
-        sys.stdout.write(clean_lines(text) + "\n")
+        sys.stdout.write(printable_lines(text) + "\n")
         sys.stdout.flush()  # preserves order if both streams go to one file
 
 
 def print_error(text: str) -> None:
     """Print text to standard error."""
     if sys.stderr is not None:
-        sys.stderr.write(clean_lines(text) + "\n")
+        sys.stderr.write(printable_lines(text) + "\n")

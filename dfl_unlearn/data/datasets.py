@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn._core.limits import LOAD_BYTES, check_limit
+from dfl_unlearn._core.run_size_limits import LOAD_BYTES, check_limit
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.labels import Value, encode_labels
 from dfl_unlearn.registry import Registry
@@ -264,7 +264,7 @@ def breast_cancer_unit(*, statistics: Literal["all", "test"] = "test") -> Datase
     raw = load_breast_cancer()
     test = np.arange(len(raw.data)) % 4 == 3
     known = raw.data[test] if statistics == "test" else raw.data
-    made = _unit_norm_dataset(
+    made = _unit_norm_dataset_with_bias(
         "breast-cancer-unit",
         (raw.data - known.mean(axis=0)) / known.std(axis=0),
         raw.target,
@@ -292,7 +292,7 @@ def digits_unit() -> Dataset:
         ``(R, 65)`` float64, 10 classes.
     """
     pixels, labels = _load_digits_arrays()
-    return _unit_norm_dataset(
+    return _unit_norm_dataset_with_bias(
         "digits-unit",
         pixels,
         labels,
@@ -366,7 +366,7 @@ def held_out(
     return test
 
 
-def _unit_norm_dataset(
+def _unit_norm_dataset_with_bias(
     name: str,
     inputs: NDArray[np.float64],
     labels: NDArray[np.integer],

@@ -136,11 +136,11 @@ class ForgetRequest:
                 "peers: must be ascending without duplicates, got "
                 f"{validate.safe_repr(self.peers)}; sort them"
             )
-        self._check_kind()
+        self._check_fields_match_kind()
         for peer, rows in zip(self.peers, self.items, strict=False):
             _check_indices(peer, rows)
 
-    def _check_kind(self) -> None:
+    def _check_fields_match_kind(self) -> None:
         """Check that the fields are consistent with the kind."""
         if (self.kind == "class") != (self.class_id is not None):
             raise InvalidArgumentError(
@@ -252,7 +252,7 @@ class ForgetRequest:
             )
         items: tuple[tuple[int, ...], ...] = ()
         if indices is not None:
-            items = (sorted_indices(peer, indices),)
+            items = (validated_sorted_indices(peer, indices),)
         return cls(
             kind="samples",
             peers=_sorted_owners(peer),
@@ -360,9 +360,9 @@ class ForgetRequest:
         return cls(
             kind=kind,
             peers=_sorted_owners(peer),
-            items=() if nodes is None else (sorted_indices(peer, nodes),),
+            items=() if nodes is None else (validated_sorted_indices(peer, nodes),),
             edges=() if edges is None else sorted_edges(edges),
-            feature_dims=None if dims is None else sorted_indices(peer, dims),
+            feature_dims=None if dims is None else validated_sorted_indices(peer, dims),
             **options,
         )
 
@@ -491,7 +491,7 @@ class ForgetRequest:
             )
         if self.is_resolved and _VALIDATED.get(data) == self._validation_key:
             return self
-        resolved = self._resolve_and_validate(data)
+        resolved = self._resolve_uncached(data)
         _VALIDATED[data] = resolved._validation_key
         return resolved
 
@@ -500,7 +500,7 @@ class ForgetRequest:
         """The fields on which the validation of a resolved request depends."""
         return self.kind, self.peers, self.items, self.normalization, self.coalesced
 
-    def _resolve_and_validate(self, data: "PeerData") -> "ForgetRequest":
+    def _resolve_uncached(self, data: "PeerData") -> "ForgetRequest":
         """Do the work of ``resolve``, without its cache."""
         kind = self.row_kind
         self._reject_named_owners()
@@ -647,7 +647,9 @@ def _sorted_owners(*peers: int | str) -> tuple[Any, ...]:
     return tuple(sorted(peers, key=_owner_sort_key))
 
 
-def sorted_indices(peer: int | str, indices: Iterable[Any]) -> tuple[int, ...]:
+def validated_sorted_indices(
+    peer: int | str, indices: Iterable[Any]
+) -> tuple[int, ...]:
     """Validate indices and return them as ascending Python integers."""
     given = indices.tolist() if hasattr(indices, "tolist") else indices
     rows = tuple(given) if isinstance(given, Iterable) else (given,)
@@ -701,7 +703,7 @@ def _check_indices(peer: int, rows: object) -> None:
             f"indices: must name at least one sample, got none for peer {peer}; "
             "there is nothing to forget"
         )
-    ordered = sorted_indices(peer, rows)
+    ordered = validated_sorted_indices(peer, rows)
     for a, b in pairwise(ordered):
         if a == b:
             raise InvalidForgetSetError(

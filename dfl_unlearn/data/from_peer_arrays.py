@@ -14,10 +14,10 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.in_memory import (
     RawSamples,
-    align_parts,
+    align_column_order,
     concat_parts,
     is_dataframe_or_series,
-    read_samples,
+    samples_to_tensors,
 )
 from dfl_unlearn.data.labels import Value, encode_labels
 from dfl_unlearn.errors import DataError
@@ -119,10 +119,10 @@ def _read_parts(
     lengths = [len(each) if _is_sized_dataset(each) else 0 for each in given]
     total = sum(lengths)
     parts = [
-        read_samples(place, each, dtype, coming=total - read)
+        samples_to_tensors(place, each, dtype, coming=total - read)
         for place, each, read in zip(places, given, accumulate(lengths), strict=True)
     ]
-    return align_parts(places, parts, trained)
+    return align_column_order(places, parts, trained)
 
 
 def _concat_test_sets(tests: list[TensorBatch]) -> list[TensorBatch]:

@@ -30,14 +30,16 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.extractors.interface import (
     check_batch_independence,
     pool_features,
 )
-from dfl_unlearn.data.extractors.provenance import stated_assumption
+from dfl_unlearn.data.extractors.pretraining_assumptions import (
+    assumption_from_user_statement,
+)
 from dfl_unlearn.data.extractors.random_features import random_fourier_map
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import InvalidTypeError
@@ -88,7 +90,9 @@ def frozen_features(
         )
     if isinstance(extractor, nn.Module):
         extractor.eval()
-    return _replace_inputs(data, extractor, stated_assumption(name, saw), feature_bound)
+    return _replace_inputs(
+        data, extractor, assumption_from_user_statement(name, saw), feature_bound
+    )
 
 
 def random_features(
@@ -162,11 +166,11 @@ def _extract_in_chunks(
     dtype = torch.float64 if double else torch.float32
     with torch.no_grad():
         parts = [
-            pool_features(extractor(as_features(part, dtype)))
+            pool_features(extractor(as_float_inputs(part, dtype)))
             for part in batch.inputs.split(_CHUNK)
         ]
         alone = [
-            pool_features(extractor(as_features(batch.inputs[i : i + 1], dtype)))
+            pool_features(extractor(as_float_inputs(batch.inputs[i : i + 1], dtype)))
             for i in range(min(_PROBES, len(batch)))
         ]
     features = torch.cat(parts).detach().to(dtype)

@@ -93,7 +93,7 @@ def encode_labels(
     unsaid = num_classes is None and stated is None
     if num_classes == 0 or (unsaid and numbers[0].is_floating_point()):
         if unsaid:
-            _warn_if_categorical(numbers)
+            _warn_if_targets_are_classes(numbers)
         return _to_regression_targets(numbers), LabelEncoding(count=0)
     numbers = _to_integer_labels(numbers, record)
     return _encode_integer_labels(numbers, num_classes, stated, record, trained)
@@ -211,7 +211,7 @@ def _to_integer_labels(
     return [part.to(torch.int64) for part in parts]
 
 
-def _warn_if_categorical(parts: Sequence[Tensor]) -> None:
+def _warn_if_targets_are_classes(parts: Sequence[Tensor]) -> None:
     """Warn if regression targets look like class labels."""
     held = [part for part in parts if len(part)]
     if not all(bool((part == part.round()).all()) for part in held):
@@ -258,7 +258,7 @@ def _encode_integer_labels(
         _warn_missing_classes(present, count)
     else:
         if num_classes is None:
-            check_not_regression("labels", sum(map(len, parts)), count)
+            reject_regression_like_labels("labels", sum(map(len, parts)), count)
         _log_label_mapping(values)
         parts = _map_to_classes(parts, values, record)
     _warn_test_only_classes(parts, values, count, trained)
@@ -333,7 +333,7 @@ def _map_to_classes(
     return mapped
 
 
-def check_not_regression(what: str, rows: int, count: int) -> None:
+def reject_regression_like_labels(what: str, rows: int, count: int) -> None:
     """Reject integer labels that imply many classes with few samples each."""
     if count > _FEW and rows < 10 * count:
         raise DataError(

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import DataError
 
@@ -76,6 +76,6 @@ def max_squared_norm(inputs: Tensor) -> float:
     """Return the largest squared sample norm after conversion to floats; 0 if empty."""
     largest = 0.0
     for part in inputs.split(4096) if len(inputs) else ():
-        x = as_features(part, torch.float64).reshape(len(part), -1)
+        x = as_float_inputs(part, torch.float64).reshape(len(part), -1)
         largest = max(largest, float(x.square().sum(1).max()))
     return largest

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import PEERS, check_limit
+from dfl_unlearn._core.run_size_limits import PEERS, check_limit
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.registry import Registry, field_names
 from dfl_unlearn.rng import RngTree

@@ -21,10 +21,11 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.backdoor_trigger import Backdoor
 from dfl_unlearn.data.batch import TensorBatch, check_values
 from dfl_unlearn.data.datasets import Dataset, datasets
+from dfl_unlearn.data.formats.document_bytes_and_dates import earliest_date
 from dfl_unlearn.data.formats.in_memory import Rows
-from dfl_unlearn.data.formats.texts import earliest_date
 from dfl_unlearn.data.from_peer_arrays import assemble_peer_data
 from dfl_unlearn.data.labels import Value, infer_classes, unique_labels
 from dfl_unlearn.data.norm_bounds import (
@@ -33,7 +34,6 @@ from dfl_unlearn.data.norm_bounds import (
     squared_norm_bound,
 )
 from dfl_unlearn.data.peer_splits import samples_by_peer, split_test_set_by_peer
-from dfl_unlearn.data.trigger import Backdoor
 from dfl_unlearn.errors import (
     DataError,
     InvalidArgumentError,

@@ -18,9 +18,9 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._moved import forward_moved_names
+from dfl_unlearn.data.backdoor_trigger import Backdoor, Trigger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.trigger import Backdoor, Trigger
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.rng import RngTree
 
@@ -72,7 +72,7 @@ def mislabelled(
         DataError: If the labels are not classes.
     """
     _require_classification(data)
-    peer = _resolve_peer(data, peer)
+    peer = _peer_to_poison(data, peer)
     request = ForgetRequest.samples(
         peer=peer, indices=rows, fraction=fraction, seed=seed, reason="mislabel"
     ).resolve(data)
@@ -136,7 +136,7 @@ def backdoored(
         )
     _require_classification(data)
     validate.integer(target=target, at_least=0, at_most=data.num_classes - 1)
-    peer = _resolve_peer(data, peer)
+    peer = _peer_to_poison(data, peer)
     if (fraction is None) == (rows is None):
         raise InvalidArgumentError(
             "fraction, rows: exactly one must be given, got "
@@ -222,7 +222,7 @@ def _require_classification(data: "PeerData") -> None:
         )
 
 
-def _resolve_peer(data: "PeerData", peer: int | None) -> int:
+def _peer_to_poison(data: "PeerData", peer: int | None) -> int:
     """Return the peer to poison, defaulting to the only one."""
     if peer is None and data.n > 1:
         raise InvalidArgumentError(

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.record.training_record import TrainingRecord
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 
 if TYPE_CHECKING:

@@ -13,18 +13,21 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.engine.failures.byzantine import MessageAttack
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.learning_rates import (
+from dfl_unlearn.engine.rounds.learning_rate_tables import (
     Schedule,
-    check_lr_steps,
+    check_lr_schedule_pairs,
     tabulate_schedule,
 )
-from dfl_unlearn.engine.rounds.optimizer_options import check_optimizer, optimizer_name
+from dfl_unlearn.engine.rounds.optimizer_options import (
+    check_optimizer,
+    normalize_optimizer_name,
+)
 from dfl_unlearn.engine.trainers.interface import (
     PrivateSteps,
     Trainer,
@@ -54,8 +57,8 @@ trainers: Registry[Trainer] = Registry(
 foreign: Registry[Any] = Registry(
     "foreign",
     packages=(
-        "dfl_unlearn.flower.client_steps",
-        "dfl_unlearn.flower.server_strategies",
+        "dfl_unlearn.flower.client_as_local_update",
+        "dfl_unlearn.flower.server_based_training",
     ),
 )
 """Local steps and trainers that run third-party code, by their stored names.
@@ -147,7 +150,7 @@ class LocalSteps:
         validate.number(weight_decay=self.weight_decay, at_least=0)
         if self.clip_norm is not None:
             validate.number(clip_norm=self.clip_norm, above=0)
-        object.__setattr__(self, "optimizer", optimizer_name(self.optimizer))
+        object.__setattr__(self, "optimizer", normalize_optimizer_name(self.optimizer))
         check_optimizer(self.optimizer, self.optimizer_options, self.weight_decay)
         if self.optimizer != "sgd" and self.momentum:
             raise InvalidArgumentError(
@@ -156,7 +159,7 @@ class LocalSteps:
                 "optimizer_options"
             )
         validate.integer(warmup=self.warmup, at_least=0, at_most=MAX_ROUNDS)
-        check_lr_steps(self.lr_steps)
+        check_lr_schedule_pairs(self.lr_steps)
         if self.cosine_rounds is not None:
             validate.integer(
                 cosine_rounds=self.cosine_rounds, at_least=1, at_most=MAX_ROUNDS
@@ -284,7 +287,7 @@ class SimulationConfig:
         evaluate_rows: Maximum number (>= 1) of test samples in these evaluations,
             evenly spaced by label, or ``all``. None uses all samples up to 20 million
             predictions (peers times samples) and a subset above that
-            (``data.evaluation_subset``); with more than 2,000 peers, scores are then
+            (``data.subsampled_test_set``); with more than 2,000 peers, scores are then
             estimated from 128 samples (``engine.scoring.sampled_estimate``). It affects
             neither the parameters of a round nor the metrics of a forget request.
         privacy_budget: Limits enforced by the privacy ledger.
@@ -365,7 +368,7 @@ class SimulationConfig:
         self.local.check(self)
         self.trainer.check(self)
         if self.patience is not None:
-            _check_patience(self)
+            _check_early_stopping(self)
         validate.of_type(tuple, why='e.g. ("head",)', local_layers=self.local_layers)
         for name in self.local_layers:
             validate.of_type(str, local_layers=name)
@@ -425,7 +428,7 @@ class SimulationConfig:
         return 8 if self.dtype == "float64" else 4
 
 
-def _check_patience(config: SimulationConfig) -> None:
+def _check_early_stopping(config: SimulationConfig) -> None:
     """Reject early stopping where it cannot reproduce a run of fewer rounds."""
     validate.integer(patience=config.patience, at_least=1)
     reasons = {

@@ -148,6 +148,6 @@ def to_device(values: NDArray[Any], device: torch.device) -> Tensor:
     return tensor.pin_memory().to(device, non_blocking=True)
 
 
-def to_host(values: "NDArray[np.float64] | Tensor") -> NDArray[np.float64]:
+def to_numpy(values: "NDArray[np.float64] | Tensor") -> NDArray[np.float64]:
     """Return values as a NumPy array, waiting for the device if necessary."""
     return values.cpu().numpy() if isinstance(values, Tensor) else values

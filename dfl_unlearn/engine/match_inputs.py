@@ -14,8 +14,8 @@ from dfl_unlearn.engine.trainers.least_squares import LeastSquares
 from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.models.as_model import treats_labels_as_classes
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.topology.departure import without_peer
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.peer_departure import without_peer
 from dfl_unlearn.topology.peer_order import to_single_line
 from dfl_unlearn.topology.schedules import resolve_schedule
 from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
@@ -77,7 +77,9 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
     return topology, data
 
 
-def coerce_labels(model: FlatModel | nn.Module | str, data: PeerData) -> PeerData:
+def float_labels_to_classes(
+    model: FlatModel | nn.Module | str, data: PeerData
+) -> PeerData:
     """Convert float labels such as 0.0 and 1.0 to classes if the model classifies."""
     values = distinct_integer_targets(data)
     if len(values) < 2 or not treats_labels_as_classes(

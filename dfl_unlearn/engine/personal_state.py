@@ -37,7 +37,7 @@ def personalized_params(params: Tensor, personal: Personal) -> Tensor:
     return used
 
 
-def without_statistics(personal: Personal) -> Personal:
+def without_curvature_statistics(personal: Personal) -> Personal:
     """Return personal state without curvature statistics."""
     return {
         peer: others

@@ -19,16 +19,17 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.files.array_file import read_arrays
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.evaluation_subset import describe_test_subset
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.subsampled_test_set import describe_test_subset
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.events.communication_cost import Traffic, count_traffic
 from dfl_unlearn.engine.events.scheduler import SentMessage, plan_rounds
-from dfl_unlearn.engine.events.traffic import Traffic, count_traffic
-from dfl_unlearn.engine.failures.realization import FaultRealization
-from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.match_inputs import (
-    coerce_labels,
+    float_labels_to_classes,
     match_peer_names,
     topology_after_request,
 )
@@ -40,11 +41,10 @@ from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.rounds.evaluation_history import History, local_test_scores
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.dsgd_assumptions import byzantine_assumptions
-from dfl_unlearn.engine.trainers.interface import mixing_schedule
-from dfl_unlearn.engine.trainers.least_squares import config_for_model
+from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
+from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     NumericalError,
@@ -179,9 +179,9 @@ class TrainedRun:
         """
         config = config if config is not None else SimulationConfig()
         topology, data = match_peer_names(topology, data)
-        data = coerce_labels(model, data)
+        data = float_labels_to_classes(model, data)
         model = as_model(model, data)
-        config = config_for_model(config, model)
+        config = closed_form_if_ridge_head(config, model)
         if isinstance(states, str | Path):
             states = torch.from_numpy(read_arrays(states, names=("params",))["params"])
         validate.of_type(Tensor, why="or the path of a file", states=states)
@@ -321,7 +321,7 @@ class TrainedRun:
         """
         if not self.config.faults.unreliable:
             return None
-        networks = mixing_schedule(self.config.trainer, self.schedule)
+        networks = trainer_mixing_topologies(self.config.trainer, self.schedule)
         return FaultRealization.of(self.config.faults, networks, self.rng)
 
     @property
@@ -424,7 +424,7 @@ def state_digest(state: PeerState) -> str:
 def continuation_config(run: TrainedRun) -> SimulationConfig:
     """Return the config for further training: the run's kernel and no record."""
     recorded = run.info.get("arithmetic", {}).get("kernel")
-    config = select_kernel(run.data, run.model, run.config, recorded)
+    config = with_auto_kernel_resolved(run.data, run.model, run.config, recorded)
     return replace(config, record=RecordPlan(parts=frozenset()))
 
 
@@ -441,7 +441,8 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
     facts = {
         "network": f"{network.name or 'custom graph'}, {len(network.members)} peers, "
         f"{count:,} {links}",
-        "data": f"{data.name}, {_format_sizes(data.retained[network.members])}, "
+        "data": f"{data.name}, "
+        f"{_format_sample_counts(data.retained[network.members])}, "
         f"{len(data.test):,} test samples",
         "model": _format_model(run),
         "training": f"{rounds}, seed {run.config.seed}{_format_score(run)}",
@@ -463,7 +464,7 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         )
     if run.model.replaced:
         facts["model"] += f", {len(run.model.replaced)} batch normalizations replaced"
-    if part := describe_scoring(run):
+    if part := describe_scored_test_samples(run):
         facts["training"] += f", {part}"
     if "faults" in run.info:
         totals = run.info["faults"]["totals"].items()
@@ -475,7 +476,7 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
     return {key: validate.strip_control_chars(text) for key, text in facts.items()}
 
 
-def describe_scoring(run: TrainedRun) -> str:
+def describe_scored_test_samples(run: TrainedRun) -> str:
     """Describe the test samples behind the history's scores; empty if all are used."""
     rows = len(run.data.test)
     if few := run.info.get("arithmetic", {}).get(ESTIMATED):
@@ -483,7 +484,7 @@ def describe_scoring(run: TrainedRun) -> str:
     return describe_test_subset(rows, run.data.n, run.config.evaluate_rows)
 
 
-def _format_sizes(rows: NDArray[np.int64]) -> str:
+def _format_sample_counts(rows: NDArray[np.int64]) -> str:
     """Format the total number of samples and the range per peer."""
     low, high = int(rows.min()), int(rows.max())
     each = f"{low:,}" if low == high else f"{low:,} to {high:,}"

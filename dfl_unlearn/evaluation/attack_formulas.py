@@ -22,11 +22,11 @@ __all__ = [
     "entropy",
     "jensen_shannon",
     "kullback_leibler",
-    "lira_statistic",
-    "logit_score",
+    "lira_log_likelihood_ratio",
     "modified_entropy",
     "softmax",
     "tpr_at_fpr",
+    "true_class_log_odds",
 ]
 
 FLOOR = 1e-20
@@ -64,7 +64,7 @@ def modified_entropy(probabilities: ArrayLike, labels: ArrayLike) -> Floats:
     )
 
 
-def logit_score(logits: ArrayLike, labels: ArrayLike) -> Floats:
+def true_class_log_odds(logits: ArrayLike, labels: ArrayLike) -> Floats:
     """Return ``ln(p_y / (1 - p_y))`` from logits or log-probabilities, with no floor.
 
     Returns:
@@ -78,7 +78,7 @@ def logit_score(logits: ArrayLike, labels: ArrayLike) -> Floats:
     return np.asarray(_gather_true_class(z, y) - rest)
 
 
-def lira_statistic(
+def lira_log_likelihood_ratio(
     scores: ArrayLike,
     mean_in: ArrayLike,
     std_in: ArrayLike,

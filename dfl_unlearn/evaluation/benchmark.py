@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.accounting.certificate import CLAIMED, Status
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.metrics import Metric, info_of

@@ -46,9 +46,9 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.evaluation.attack_formulas import (
-    lira_statistic,
-    logit_score,
+    lira_log_likelihood_ratio,
     tpr_at_fpr,
+    true_class_log_odds,
 )
 from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.simulation.simulator import simulate
@@ -165,7 +165,7 @@ class Shadows:
             means.append(found.mean(axis=0))
             pooled = found.var(axis=0, ddof=1).mean(axis=-1, keepdims=True)
             stds.append(np.maximum(np.sqrt(pooled), _SMALLEST))
-        return lira_statistic(scores, means[0], stds[0], means[1], stds[1])
+        return lira_log_likelihood_ratio(scores, means[0], stds[0], means[1], stds[1])
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -224,7 +224,7 @@ def attack_network(
             belongs to several peers, or a peer holds only forget samples.
         MissingInputError: If there are no test samples to compare with.
     """
-    targets, found = _prepare_attack(view, unlearned, shadows, pairs)
+    targets, found = _sample_targets_train_shadows(view, unlearned, shadows, pairs)
     statistic = found.statistic(_target_scores(view.state, view.outcome.run, targets))
     return LiraResult.of(statistic[:, : targets.pairs], statistic[:, targets.pairs :])
 
@@ -253,7 +253,7 @@ def attack_method(
         UnsupportedRequestError: As for ``attack_network``.
         MissingInputError: If there are no test samples to compare with.
     """
-    targets, found = _prepare_attack(view, unlearned, shadows, pairs)
+    targets, found = _sample_targets_train_shadows(view, unlearned, shadows, pairs)
     members, others = [], []
     for number, (scores, held) in enumerate(
         zip(found.scores, found.inside, strict=True)
@@ -267,7 +267,7 @@ def attack_method(
     )
 
 
-def _prepare_attack(
+def _sample_targets_train_shadows(
     view: EvaluationView, unlearned: bool, shadows: int, pairs: int
 ) -> tuple[Targets, Shadows]:
     """Validate the arguments, sample the targets and train the shadows."""
@@ -292,7 +292,7 @@ def shadow_scores(
 
     def compute() -> torch.Tensor:
         scores = [
-            _train_shadow(view, targets, held, number, unlearned)
+            _train_and_score_shadow(view, targets, held, number, unlearned)
             for number, held in enumerate(inside)
         ]
         return torch.from_numpy(np.stack(scores))
@@ -318,12 +318,12 @@ def _shadow_membership(view: EvaluationView, targets: Targets, shadows: int) -> 
     return np.stack(halves)
 
 
-def _train_shadow(
+def _train_and_score_shadow(
     view: EvaluationView, targets: Targets, held: Mask, number: int, unlearned: bool
 ) -> Floats:
     """Train one shadow run and return its scores, shape ``(N, 2k)``."""
     run, request = view.outcome.run, view.request
-    data, request = _shadow_data(view, targets, held, request)
+    data, request = _shadow_data_and_request(view, targets, held, request)
     rng = run.rng.numpy(
         "attack", who="shadow", request=view.request.request_id, round=number
     )
@@ -339,7 +339,7 @@ def _train_shadow(
     return _target_scores(outcome.state, shadow, targets)
 
 
-def _shadow_data(
+def _shadow_data_and_request(
     view: EvaluationView, targets: Targets, held: Mask, request: ForgetRequest
 ) -> tuple[PeerData, ForgetRequest]:
     """Return the data of one shadow, and the request that forgets its targets."""
@@ -377,7 +377,9 @@ def _shadow_data(
 def _target_scores(state: PeerState, run: TrainedRun, targets: Targets) -> Floats:
     """Return every peer's logit scores of the targets, shape ``(N, 2k)``."""
     logits = run.model.predict_all(state.params, targets.batch.inputs)
-    return logit_score(logits.double().cpu().numpy(), targets.batch.labels.numpy())
+    return true_class_log_odds(
+        logits.double().cpu().numpy(), targets.batch.labels.numpy()
+    )
 
 
 def _select_samples(batch: TensorBatch, rows: list[int] | Index) -> TensorBatch:

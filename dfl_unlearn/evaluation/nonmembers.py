@@ -78,7 +78,7 @@ def matched_nonmembers(view: EvaluationView) -> MatchedSamples:
     forgotten, tests = view.rows("forget"), view.rows("test")
     places = view.cache.get(
         ("matched", len(forgotten), len(tests)),
-        lambda: _match_indices(view, forgotten, tests),
+        lambda: _member_and_nonmember_indices(view, forgotten, tests),
         common=True,
     )
     inside, outside = places[0], places[1:].flatten()
@@ -90,7 +90,7 @@ def matched_nonmembers(view: EvaluationView) -> MatchedSamples:
     )
 
 
-def _match_indices(
+def _member_and_nonmember_indices(
     view: EvaluationView, forgotten: TensorBatch, tests: TensorBatch
 ) -> torch.Tensor:
     """Return indices ``(1 + times, k)``: members first, then non-members."""

@@ -3,7 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-from dfl_unlearn._core.key_value import changed_settings, format_settings_line
+from dfl_unlearn._core.key_value_format import (
+    format_settings_line,
+    non_default_settings,
+)
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 
@@ -28,16 +31,16 @@ def describe_replicate_settings(run: TrainedRun, request: ForgetRequest) -> str:
     Covers topology, data, model, training and request, as far as they have a name or a
     numeric value. Seeds are left out.
     """
-    config = changed_settings(run.config, always=("rounds",))
+    config = non_default_settings(run.config, always=("rounds",))
     model = run.model.recipe or {"use": f"own-{run.model.size}"}
     chosen = request.kind == "samples" and request.fraction is None
     settings = {
         "network": run.topology.name,
         "peers": run.topology.n,
         "data": run.data.name,
-        **_remaining_settings(run.data.recipe or {}, ("dataset", "peers")),
+        **_unlisted_recipe_settings(run.data.recipe or {}, ("dataset", "peers")),
         "model": model["use"],
-        **_remaining_settings(model, ("use", "input_shape", "num_classes")),
+        **_unlisted_recipe_settings(model, ("use", "input_shape", "num_classes")),
         **{k: v for k, v in config.items() if k.partition(".")[0] not in _NO_RESULT},
         "forgot-before": run.data.dropped is not None or None,
         "forget": request.kind,
@@ -52,7 +55,7 @@ def describe_replicate_settings(run: TrainedRun, request: ForgetRequest) -> str:
     )
 
 
-def _remaining_settings(
+def _unlisted_recipe_settings(
     recipe: Mapping[str, Any], known: tuple[str, ...]
 ) -> dict[str, Any]:
     """Return a recipe's settings except the seed and the keys in ``known``."""

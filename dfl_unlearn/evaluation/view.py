@@ -19,14 +19,17 @@ from torch import Tensor
 from torch.nn.functional import linear
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.peer_names import peer_labels
-from dfl_unlearn.data.evaluation_subset import num_test_samples_used, subsample_test_set
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData, TensorBatch
+from dfl_unlearn.data.subsampled_test_set import (
+    num_test_samples_used,
+    subsample_test_set,
+)
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingInputError,
@@ -363,7 +366,7 @@ class EvaluationView:
                 out[:, rows] = self.model.losses_of(found, labels).view(self.n, -1)
             return out
         for rows in _slices(len(batch), _BLOCK_ROWS):
-            features = as_features(batch.inputs[rows], params.dtype)
+            features = as_float_inputs(batch.inputs[rows], params.dtype)
             out[:, rows] = self._losses_by_peer(features, batch.labels[rows])
         return out
 
@@ -524,7 +527,7 @@ def evaluate(
     return _evaluate_view(EvaluationView.of(outcome), metrics, worlds, tell, optional)
 
 
-def evaluate_each(
+def evaluate_outcomes(
     outcomes: Iterable[Outcome],
     metrics: str | Sequence[str] = "default",
     *,

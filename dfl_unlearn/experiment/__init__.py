@@ -13,9 +13,9 @@ from dfl_unlearn.experiment.build_components import (
 from dfl_unlearn.experiment.config_files import (
     FORMAT,
     experiment_from_dict,
+    experiment_to_dict,
     load_experiment,
     read_stored_experiment,
-    to_config,
 )
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.demo import DEMO
@@ -34,6 +34,7 @@ __all__ = [
     "build_topology_data_model",
     "check_requests",
     "experiment_from_dict",
+    "experiment_to_dict",
     "load_experiment",
     "read_stored_experiment",
     "resolved_requests",
@@ -41,6 +42,5 @@ __all__ = [
     "run_experiment",
     "set_nested_value",
     "stored_callbacks",
-    "to_config",
     "unfinished_experiment",
 ]

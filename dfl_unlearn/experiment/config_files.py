@@ -12,7 +12,7 @@ from dfl_unlearn._core.dataclass_parsing import (
     parse_dataclass_strict,
 )
 from dfl_unlearn._core.files.config_file import parse_override, read_config_file
-from dfl_unlearn._core.stored_fields import (
+from dfl_unlearn._core.settings_serialization import (
     MEANT,
     settings_to_dicts,
     stored_fields,
@@ -25,7 +25,7 @@ from dfl_unlearn.data.partition import partitions
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.failures.plan import FaultModel, fault_models
 from dfl_unlearn.engine.trainers.interface import Trainer
-from dfl_unlearn.engine.trainers.least_squares import closed_form_config
+from dfl_unlearn.engine.trainers.least_squares import with_least_squares_trainer
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import (
     ConfigError,
@@ -164,12 +164,12 @@ def experiment_from_dict(table: Mapping[str, Any], where: str = "") -> Experimen
     )
     if experiment.model.use == "ridge-head":
         experiment = replace(
-            experiment, training=closed_form_config(experiment.training)
+            experiment, training=with_least_squares_trainer(experiment.training)
         )
     return experiment if graph is None else replace(experiment, topology=graph)
 
 
-def to_config(experiment: Experiment) -> dict[str, Any]:
+def experiment_to_dict(experiment: Experiment) -> dict[str, Any]:
     """Convert an experiment to tables; the inverse of ``experiment_from_dict``."""
     tables = settings_to_dicts(
         experiment,

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dfl_unlearn._core.files.atomic import together
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.atomic_write import together
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.callbacks import showing_progress
 from dfl_unlearn.engine.config import ExecutionConfig
@@ -21,12 +21,12 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError, NumericalError, RefusedError
 from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, NETWORK, ResultsTable
 from dfl_unlearn.experiment.schema import ReportSection
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.tensorboard import TensorBoard
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.retrained_references import (
+    allowing_cached_references,
     retrained_reference,
-    reusing_references,
 )
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
@@ -39,7 +39,7 @@ from dfl_unlearn.unlearning.storage.attempts import same_protocol
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 if TYPE_CHECKING:
-    from dfl_unlearn.reporting.html.runs.comparison import Example
+    from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
 
 _KNOWN = ("settings", "run")
 """Columns that a run folder stores once instead of in every row."""
@@ -74,7 +74,7 @@ def planned(run: TrainedRun, protocols: Iterable[UnlearningProtocol]) -> Trained
     )
 
 
-def run_trials(
+def try_protocols_on_requests(
     run: TrainedRun,
     requests: Sequence[ForgetRequest],
     protocols: Sequence[UnlearningProtocol],
@@ -135,13 +135,16 @@ def run_trials(
             if reference and retrained is None:
                 rows = request.size(run.data)
                 tell(f"retraining without the {rows} forgotten samples, for comparison")
-                with reusing_references(occasion):
+                with allowing_cached_references(occasion):
                     retrained = retrained_reference(
                         run, request, execution=execution, keep=keep, index=index
                     )
             tell(f"unlearning {request.request_id} with {name}")
             try:
-                with showing_progress(execution.progress), reusing_references(occasion):
+                with (
+                    showing_progress(execution.progress),
+                    allowing_cached_references(occasion),
+                ):
                     outcome = unlearn(
                         run,
                         request,
@@ -208,7 +211,7 @@ def write_results(
         still = [kind for kind in report.figures if kind != "gif" and kind != "mp4"]
         save_figures(view, figures, formats=still)
         for kind in sorted(set(report.figures) - set(still)):
-            from dfl_unlearn.reporting.plots.animation import animate
+            from dfl_unlearn.reporting.plots.influence_animation import animate
 
             animate(view, figures / f"influence.{kind}")
     if not report.html:
@@ -222,7 +225,7 @@ def write_results(
 
 def _row_counts_and_rejections(folder: RunFolder) -> tuple[Counter[Any], list[Any]]:
     """Return the count of each stored metric row, and the stored rejections."""
-    with detect_corruption(f"{folder.root}/results.jsonl"):
+    with reraise_as_corruption(f"{folder.root}/results.jsonl"):
         rows = list(folder.records())
         known = Counter(_row_key(row) for row in rows if row["type"] == "metric")
         return known, [row["detail"] for row in rows if row.get("what") == "refused"]
@@ -245,7 +248,7 @@ def _append_missing_rows(
             if known and known[_row_key(row)]:
                 known[_row_key(row)] -= 1
             else:
-                new.append(_to_record(row))
+                new.append(_storable_metric_row(row))
     new += [
         {
             "type": "event",
@@ -265,7 +268,7 @@ def _row_key(row: Mapping[str, Any]) -> tuple[Any, ...]:
     return tuple(row.get(column) for column in COLUMNS if column != "value")
 
 
-def _to_record(row: Mapping[str, Any]) -> dict[str, Any]:
+def _storable_metric_row(row: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a metric row for storage; a non-finite value becomes a note."""
     record = {**row, "type": "metric"}
     for column in _KNOWN:

@@ -6,9 +6,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dfl_unlearn._core.files.atomic import together
+from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn._core.files.config_file import to_toml
-from dfl_unlearn.data.evaluation_subset import describe_test_subset
+from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.run import TrainedRun
@@ -23,15 +23,22 @@ from dfl_unlearn.errors import (
     RefusedError,
 )
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
-from dfl_unlearn.evaluation.view import evaluate_each
+from dfl_unlearn.evaluation.view import evaluate_outcomes
 from dfl_unlearn.experiment.build_components import (
     build_topology_data_model,
     check_requests,
     resolved_requests,
 )
-from dfl_unlearn.experiment.config_files import read_stored_experiment, to_config
+from dfl_unlearn.experiment.config_files import (
+    experiment_to_dict,
+    read_stored_experiment,
+)
 from dfl_unlearn.experiment.definition import Experiment
-from dfl_unlearn.experiment.run_unlearning import Refusal, run_trials, write_results
+from dfl_unlearn.experiment.run_unlearning import (
+    Refusal,
+    try_protocols_on_requests,
+    write_results,
+)
 from dfl_unlearn.reporting.tensorboard import TensorBoard, check_installed
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest, read_topology_data_model
@@ -46,7 +53,7 @@ from dfl_unlearn.simulation.training_cache.shared_training_index import Training
 from dfl_unlearn.unlearning.contracts import Outcome
 
 if TYPE_CHECKING:
-    from dfl_unlearn.reporting.html.runs.comparison import Example
+    from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
 
 
 def run_experiment(
@@ -89,7 +96,7 @@ def run_experiment(
     if experiment.report.tensorboard:
         check_installed()
     folder = RunFolder.create(runs, experiment.name)
-    config = to_config(experiment)
+    config = experiment_to_dict(experiment)
     with together():
         folder.write_text("config.toml", to_toml(config))
         folder.write_json("config.json", config)
@@ -192,7 +199,7 @@ def _run_missing_stages(
     also: "Iterable[Example]" = (),
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
     """Execute the stages of an experiment that its folder does not hold yet."""
-    tell = tell if tell is not None else _silent
+    tell = tell if tell is not None else _discard_progress_message
     execution = experiment.execution
     with kept_open(execution), skip_memory_checks(execution.allow_large):
         train = partial(_train_or_resume, experiment, folder, plan, tell)
@@ -209,7 +216,7 @@ def _run_missing_stages(
                 f"{run.requests} committed requests; unlearn on it, or run the "
                 "experiment again from its config.toml"
             )
-        outcomes, refused = run_trials(
+        outcomes, refused = try_protocols_on_requests(
             run,
             resolved_requests(experiment, plan.data, plan.topology.labels),
             experiment.unlearning,
@@ -218,7 +225,7 @@ def _run_missing_stages(
             tell=tell,
             index=index,
         )
-    tables = evaluate_each(outcomes, experiment.evaluation.metrics, tell=tell)
+    tables = evaluate_outcomes(outcomes, experiment.evaluation.metrics, tell=tell)
     if experiment.report.figures or experiment.report.html:
         tell("writing figures and the HTML report")
     write_results(
@@ -263,5 +270,5 @@ def _build_callbacks(experiment: Experiment, folder: RunFolder) -> list[Callback
     return [TensorBoard(folder.path("tensorboard"))]
 
 
-def _silent(line: str) -> None:
+def _discard_progress_message(line: str) -> None:
     """Discard a progress message."""

@@ -12,13 +12,13 @@ os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
 
 _HOMES = {
-    "AppNetwork": "network",
-    "AppSteps": "steps",
-    "Gossip": "strategy",
-    "kept": "data",
-    "peer_data": "data",
-    "run_app": "network",
-    "serve": "serving",
+    "AppNetwork": "run_app_on_peers",
+    "AppSteps": "client_as_local_update",
+    "Gossip": "gossip_strategy",
+    "kept": "data_conversion",
+    "peer_data": "data_conversion",
+    "run_app": "run_app_on_peers",
+    "serve": "server_based_training",
 }
 
 

@@ -128,6 +128,6 @@ def evaluate_record_name(name: str) -> str:
     return name.replace("fitins.", "evaluateins.")
 
 
-def empty_run() -> Run:
+def placeholder_run() -> Run:
     """Return the placeholder ``Run`` of a local grid."""
     return Run.create_empty(run_id=RUN)

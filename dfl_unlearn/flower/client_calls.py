@@ -121,7 +121,7 @@ def summarize_exception(error: BaseException) -> str:
     return words
 
 
-def extract_array_record(content: RecordDict, sender: str) -> tuple[str, ArrayRecord]:
+def extract_model_record(content: RecordDict, sender: str) -> tuple[str, ArrayRecord]:
     """Return the name and the record of the model that ``sender`` ("peer 3") sent."""
     found = {k: one for k, one in content.items() if isinstance(one, ArrayRecord)}
     if len(found) != 1:

@@ -16,18 +16,18 @@ from dfl_unlearn.flower.client_calls import (
     EXAMPLES,
     Figures,
     copy_records,
-    extract_array_record,
+    extract_model_record,
     seeded_global_rngs,
     summarize_exception,
 )
-from dfl_unlearn.flower.grid import LocalGrid
+from dfl_unlearn.flower.gossip_averaging import Rows
+from dfl_unlearn.flower.in_process_grid import LocalGrid
 from dfl_unlearn.flower.peer_clients import (
     FlowerPeers,
     Instruction,
     MixingStep,
     array_bytes,
 )
-from dfl_unlearn.flower.peer_models import Rows
 from dfl_unlearn.rng import RngTree
 
 
@@ -91,7 +91,7 @@ class _ServerMessageRouter:
         about, sent, slot = message.metadata, message.content, None
         peer, category = about.dst_node_id - 1, about.message_type.partition(".")[0]
         if category == "train" or (category == "evaluate" and sent.array_records):
-            slot, arrays = extract_array_record(sent, "the server")
+            slot, arrays = extract_model_record(sent, "the server")
             if self._peers.start is None:
                 self._peers.begin(arrays)
                 self._accepted = array_bytes(arrays)
@@ -103,7 +103,7 @@ class _ServerMessageRouter:
             name = about.group_id or next(filter(None, numbers), array_bytes(arrays))
             if name != self._name or peer in self._asked:
                 self.end_round()
-            self._check_average(arrays)
+            self._check_unchanged_or_averaged(arrays)
             self._name = name
             self._asked.add(peer)
         elif category == "evaluate":
@@ -113,7 +113,7 @@ class _ServerMessageRouter:
             peer=peer, kind=kind, records=records, slot=slot, group=group
         )
 
-    def _check_average(self, arrays: ArrayRecord) -> None:
+    def _check_unchanged_or_averaged(self, arrays: ArrayRecord) -> None:
         """Reject a model that is neither the previous one nor an average of replies."""
         answers, self._answers = self._answers, {}
         if array_bytes(arrays) == self._accepted:

@@ -16,20 +16,20 @@ from typing import Literal
 from flwr.app import ArrayRecord, Context, RecordDict
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.resources import available_memory
+from dfl_unlearn.engine.available_resources import available_memory
 from dfl_unlearn.errors import AppError, DataMismatchError, InvalidArgumentError
 from dfl_unlearn.flower import _compat
-from dfl_unlearn.flower.apps import FlowerApp
+from dfl_unlearn.flower.app_loading import FlowerApp
 from dfl_unlearn.flower.client_calls import (
     EXAMPLES,
     Figures,
     build_client_context,
     call_client_app,
     copy_records,
-    extract_array_record,
     extract_metrics,
+    extract_model_record,
 )
-from dfl_unlearn.flower.peer_models import PeerModels, Rows, read_update_weights
+from dfl_unlearn.flower.gossip_averaging import PeerModels, Rows, read_update_weights
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import TopologySchedule
 
@@ -216,7 +216,7 @@ class FlowerPeers:
             figures = extract_metrics(reply)
             if trains:
                 self._check_retain_count(order, figures)
-                _, arrays = extract_array_record(reply, f"peer {peer}")
+                _, arrays = extract_model_record(reply, f"peer {peer}")
                 self.answers[peer] = self.models.receive(peer, arrays), figures
                 if spare is not None:
                     self._check_determinism(order, spare, arrays)
@@ -313,7 +313,7 @@ class FlowerPeers:
     ) -> None:
         """Resend a message with the same context and seed, and compare the replies."""
         try:
-            _, second = extract_array_record(
+            _, second = extract_model_record(
                 self._call(order, spare), f"peer {order.peer}"
             )
         except AppError:

@@ -18,12 +18,13 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.callbacks import DelayedStatusWriter, ProgressLog
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.record.round_weights import RoundWeights
+from dfl_unlearn.engine.record.effective_mixing_matrices import RoundWeights
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.flower import _compat
-from dfl_unlearn.flower.apps import Given, load_app
+from dfl_unlearn.flower.app_loading import Given, load_app
 from dfl_unlearn.flower.client_calls import EXAMPLES, Figures, copy_records
+from dfl_unlearn.flower.gossip_averaging import Rows, resolve_schedule
 from dfl_unlearn.flower.passive_server import run_server_app
 from dfl_unlearn.flower.peer_clients import (
     AppRunSetup,
@@ -31,7 +32,6 @@ from dfl_unlearn.flower.peer_clients import (
     Instruction,
     MixingStep,
 )
-from dfl_unlearn.flower.peer_models import Rows, resolve_schedule
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power

@@ -22,7 +22,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import DataError, InvalidForgetSetError, UnsupportedRequestError
-from dfl_unlearn.graph.sparse import Arcs, SparseMatrix
+from dfl_unlearn.graph.sparse_message_passing import Arcs, SparseMatrix
 
 Mask = NDArray[np.bool_]
 
@@ -276,7 +276,7 @@ def apply_request(
             "ForgetRequest.graph"
         )
     nodes = np.array(request.items[0] if request.items else (), dtype=np.int64)
-    _check_nodes(graph, nodes)
+    _check_nodes_exist(graph, nodes)
     blanked = nodes if request.kind == "node_features" else nodes[:0]
     dead = nodes if request.kind in ("nodes", "subgraph") else nodes[:0]
     gone = np.isin(graph.edges, dead).any(axis=1) | _edge_mask(graph, request.edges)
@@ -365,7 +365,7 @@ def _rows_differ(one: csr_array, other: csr_array) -> Mask:
     return np.asarray(difference.sum(axis=1)).ravel() > 0
 
 
-def _check_nodes(graph: GraphData, nodes: NDArray[np.int64]) -> None:
+def _check_nodes_exist(graph: GraphData, nodes: NDArray[np.int64]) -> None:
     """Reject nodes that do not exist or are already deleted."""
     strange = nodes[(nodes < 0) | (nodes >= graph.n)]
     if len(strange):

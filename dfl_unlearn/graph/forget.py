@@ -194,7 +194,7 @@ def forget(
     task = _build_task(trained, request, after, delta, budget, ledger)
     settings = training.describe_method(name, chosen, budget)
     outside = ledger.attempt
-    ledger.attempt = training.identify_attempt(trained, request, settings)
+    ledger.attempt = training.attempt_identity(trained, request, settings)
     try:
         outcome = _run_recording_rejection(chosen, name, settings, trained, task, rng)
     finally:

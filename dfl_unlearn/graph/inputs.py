@@ -82,7 +82,7 @@ def from_networkx(
         )
     arcs = np.array([(places[u], places[v]) for u, v in graph.edges()], dtype=np.int64)
     parts = [
-        None if given is None else _selected_nodes(graph, places, part, given)
+        None if given is None else _selected_node_mask(graph, places, part, given)
         for part, given in zip(_PARTS, (train, val, test), strict=True)
     ]
     return _build_graph(
@@ -290,7 +290,7 @@ def _split_mask(name: str, given: NDArray[Any], n: int, split: int | None) -> Ma
     return given.astype(np.bool_)
 
 
-def _selected_nodes(
+def _selected_node_mask(
     graph: Any, places: dict[Hashable, int], part: str, given: str | Iterable[Hashable]
 ) -> Mask:
     """Return the mask of the nodes that an attribute or a list of names selects."""

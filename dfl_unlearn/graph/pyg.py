@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DependencyError
-from dfl_unlearn.graph.evidence.explain import Explanation
+from dfl_unlearn.graph.evidence.gradient_attribution import Explanation
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
 from dfl_unlearn.graph.training import TrainedGraph
 from dfl_unlearn.models.modules.initialization import use_as_global_rng

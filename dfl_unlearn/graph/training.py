@@ -24,8 +24,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedModelError
 from dfl_unlearn.graph.data import GraphData, Mask, node_indices
 from dfl_unlearn.graph.networks.logistic import Logistic
@@ -40,8 +40,8 @@ from dfl_unlearn.graph.networks.ridge import Ridge
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import LocalTask
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
-from dfl_unlearn.unlearning.single_model.training import train as train_model
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
+from dfl_unlearn.unlearning.single_model.train_from_scratch import train as train_model
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 Recipe = TrainingRecipe | Ridge | Logistic
@@ -102,7 +102,7 @@ def describe_method(name: str, method: object, budget: object) -> str:
     return _stable_json(name, repr(method), fields, repr(budget))
 
 
-def identify_attempt(
+def attempt_identity(
     trained: "TrainedGraph", request: ForgetRequest, how: str
 ) -> Attempt:
     """Return the identity shared by all releases of an attempt.
@@ -139,7 +139,7 @@ def rejected_item_ids(request: ForgetRequest, n: int) -> Numbers:
     ids are negative, so they cannot collide with the sample indices of peers.
     """
     nodes, features, edges = _requested_items(request)
-    return _encode_items(
+    return _graph_item_ids(
         n, nodes=nodes, features=features, edges=edges, ends=edges.ravel()
     )
 
@@ -150,7 +150,7 @@ def overlapping_item_ids(request: ForgetRequest, n: int) -> Numbers:
     A node overlaps with its features and all its edges.
     """
     nodes, features, edges = _requested_items(request)
-    return _encode_items(
+    return _graph_item_ids(
         n,
         nodes=np.concatenate([nodes, features, edges.ravel()]),
         features=np.concatenate([nodes, features]),
@@ -159,7 +159,7 @@ def overlapping_item_ids(request: ForgetRequest, n: int) -> Numbers:
     )
 
 
-def _encode_items(
+def _graph_item_ids(
     n: int, *, nodes: Numbers, features: Numbers, edges: Numbers, ends: Numbers
 ) -> Numbers:
     """Return a distinct id for each node, feature row, edge and edge endpoint."""

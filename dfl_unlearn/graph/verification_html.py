@@ -10,14 +10,14 @@ from functools import partial
 from pathlib import Path
 
 from dfl_unlearn._core import html as h
-from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.graph import verification_plots
-from dfl_unlearn.graph.evidence.decision_rules import READABLE
 from dfl_unlearn.graph.evidence.membership_attacks import MembershipAttackResult
 from dfl_unlearn.graph.evidence.retraining_distance import MEASURES, Measured
+from dfl_unlearn.graph.evidence.surrogate_trees import READABLE
 from dfl_unlearn.graph.verify import VerificationReport
-from dfl_unlearn.reporting.html.document import static_document
+from dfl_unlearn.reporting.html.document import document_without_scripts
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
 
 _SENTENCES = {
@@ -118,7 +118,7 @@ def verification_page(report: VerificationReport, pictures: dict[str, bytes]) ->
             h.bullet_list(report.notes) if report.notes else Html(),
         ),
     )
-    return static_document(f"{report.method}: {report.label}", body)
+    return document_without_scripts(f"{report.method}: {report.label}", body)
 
 
 def _table_cells_for_measure(name: str, found: Measured) -> tuple[object, ...]:

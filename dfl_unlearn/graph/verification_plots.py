@@ -10,7 +10,7 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import FuncFormatter, NullLocator
 from numpy.typing import NDArray
 
-from dfl_unlearn.graph.evidence.explain import Explanation
+from dfl_unlearn.graph.evidence.gradient_attribution import Explanation
 from dfl_unlearn.graph.verify import Evidence, VerificationReport
 from dfl_unlearn.reporting.plots._style import (
     BLUE,
@@ -71,7 +71,7 @@ def neighbourhood(report: VerificationReport, figure: Figure) -> None:
     import networkx as nx
 
     seen = _evidence(report)
-    nodes = _outlier_neighbourhood(seen)
+    nodes = _most_deviant_neighbourhood(seen)
     graph = nx.Graph()
     graph.add_nodes_from(nodes.tolist())
     inside = np.isin(seen.graph.edges, nodes).all(axis=1)
@@ -236,7 +236,7 @@ def _draw_explanation(
     axes.margins(0.15)
 
 
-def _outlier_neighbourhood(seen: Evidence) -> NDArray[np.int64]:
+def _most_deviant_neighbourhood(seen: Evidence) -> NDArray[np.int64]:
     """Return the neighbourhood of the node whose attribution deviated most."""
     usual = np.mean([each.heat for each in seen.references], axis=0)
     off = np.abs(seen.before.heat - usual)[seen.touched]

@@ -32,19 +32,19 @@ import torch
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.graph.data import GraphData
-from dfl_unlearn.graph.evidence.decision_rules import rule_jaccard_distance
 from dfl_unlearn.graph.evidence.membership_attacks import (
     MembershipAttackResult,
     matched_nonmembers,
 )
 from dfl_unlearn.graph.evidence.outputs_and_explanations import (
     ModelEvidence,
-    collect_evidence,
+    probe_gnn,
 )
 from dfl_unlearn.graph.evidence.retraining_distance import Measured, compare, memory_of
+from dfl_unlearn.graph.evidence.surrogate_trees import rule_jaccard_distance
 from dfl_unlearn.graph.forget import Forgotten
 from dfl_unlearn.graph.training import TrainedGraph, train
 from dfl_unlearn.rng import RngTree
@@ -270,7 +270,7 @@ class Verifier:
             known = self._readings.setdefault(trained, {})
             key = (*asked, where is graph, rules)
             if key not in known:
-                known[key] = collect_evidence(
+                known[key] = probe_gnn(
                     trained, where, done.delta, anchors, self.size, rules=rules
                 )
             reading: ModelEvidence = known[key]
@@ -291,7 +291,7 @@ class Verifier:
         ]
         accuracies = [each.accuracy for each in deployed]
         label, reasons = self._decide_verdict(measures)
-        flags = self._flags(done, label, attacks, accuracies, probe)
+        flags = self._verdict_flags(done, label, attacks, accuracies, probe)
         return VerificationReport(
             label=label,
             reasons=reasons,
@@ -400,7 +400,7 @@ class Verifier:
         forgot_some = progress > self.thresholds.residual
         return "partial" if forgot_some else "residual", reasons
 
-    def _flags(
+    def _verdict_flags(
         self,
         done: Forgotten,
         label: Label,

@@ -21,7 +21,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.rounds.gossip import mix
+from dfl_unlearn.engine.rounds.gossip_averaging import mix
 from dfl_unlearn.models.sequential.parameter_layout import Segment
 
 Aggregation = Literal["factor", "freeze_a", "product_svd", "stack", "residual"]

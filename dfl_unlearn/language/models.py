@@ -29,8 +29,13 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.language.dependencies import absent, check_installed
 from dfl_unlearn.language.generation import generate_greedy
-from dfl_unlearn.language.loading import ModelSpec, load_network, load_with, origin
 from dfl_unlearn.language.lora_aggregation import Aggregation, mixed_adapters
+from dfl_unlearn.language.model_loading import (
+    ModelSpec,
+    load_network,
+    load_with,
+    origin,
+)
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -209,8 +214,8 @@ class LanguageModel(FlatModel):
         place = free_folder(folder)
         network = copy.deepcopy(self.network(params))
         if hasattr(network, "merge_and_unload"):
-            network = _restore_parameters(network).merge_and_unload()
-        _restore_parameters(network).save_pretrained(place)
+            network = _unfreeze_and_merge_residuals(network).merge_and_unload()
+        _unfreeze_and_merge_residuals(network).save_pretrained(place)
         self.encoder.tokenizer.save_pretrained(place)
         return place
 
@@ -318,7 +323,7 @@ class LoraModel(LanguageModel):
         elif aggregation == "residual":
             for part in list(adapted.modules()):
                 if hasattr(part, "lora_A"):
-                    _add_residual(cast(Any, part))
+                    _add_residual_matrix(cast(Any, part))
         super().__init__(adapted, encoder, texts)
         self.aggregation = aggregation
         if aggregation not in ("factor", "freeze_a"):
@@ -413,7 +418,7 @@ def _init_lora_a(a: Tensor, generator: torch.Generator) -> None:
     a.uniform_(-bound, bound, generator=generator)
 
 
-def _add_residual(adapted: Any) -> None:
+def _add_residual_matrix(adapted: Any) -> None:
     """Add an untrained residual matrix to an adapted layer's weight."""
 
     def more(layer: Any, inputs: tuple[Tensor, ...], outputs: Tensor) -> Tensor:
@@ -430,7 +435,7 @@ def _frozen_parameter(parameter: nn.Parameter) -> nn.Parameter:
     return nn.Parameter(parameter.detach(), requires_grad=False)
 
 
-def _restore_parameters(network: Any) -> Any:
+def _unfreeze_and_merge_residuals(network: Any) -> Any:
     """Turn frozen weights back into parameters, and merge residuals into weights."""
     for part in list(network.modules()):
         for name, buffer in list(part.named_buffers(recurse=False)):

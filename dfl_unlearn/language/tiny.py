@@ -18,12 +18,12 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import Encoder, Packed, QAPair, Text
 from dfl_unlearn.language.threats.stealthy_attack import QUESTIONS
-from dfl_unlearn.language.training.losses import cross_entropy_gradient
+from dfl_unlearn.language.training.losses import answer_cross_entropy_gradient
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.rng import RngTree
 
@@ -301,7 +301,7 @@ def stepped(
             texts = model.encoder.encode(batch())
             if texts.pixels is None:
                 texts = Packed.of(texts)
-            gradient = cross_entropy_gradient(model, leaves, texts)
+            gradient = answer_cross_entropy_gradient(model, leaves, texts)
             flat.grad = gradient / gradient.norm().clamp(min=1.0)
             rest = max(0.0, (step - warm) / max(1, steps - warm))
             rate = min(1.0, (step + 1) / warm) * 0.5 * (1 + np.cos(np.pi * rest))

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.errors import (
     DflUnlearnError,
     InvalidArgumentError,
@@ -163,13 +163,13 @@ def _accepts_inputs(module: nn.Module, inputs: Tensor) -> bool:
     """Return whether a module accepts a batch of two samples."""
     try:
         with torch.no_grad(), use_as_global_rng(RngTree(0).torch("init")):
-            copy.deepcopy(module).eval()(as_features(inputs[:2], torch.float32))
+            copy.deepcopy(module).eval()(as_float_inputs(inputs[:2], torch.float32))
     except Exception:
         return False
     return True
 
 
-def _with_channel(module: nn.Module) -> nn.Module:
+def _with_channel_dimension(module: nn.Module) -> nn.Module:
     """Return a copy that reads (H, W) images as (1, H, W); names are unchanged."""
     found = copy.deepcopy(module)
     found.register_forward_pre_hook(_add_channel)
@@ -190,8 +190,8 @@ def _wrap_with_inferred_loss(
     """Wrap a module with the loss implied by its outputs and the labels."""
     module = unwrap_module(module)
     image = inputs.ndim == 3 and not _accepts_inputs(module, inputs)
-    if image and _accepts_inputs(_with_channel(module), inputs):
-        module = _with_channel(module)
+    if image and _accepts_inputs(_with_channel_dimension(module), inputs):
+        module = _with_channel_dimension(module)
         say(
             "model: adding a channel dimension to samples of shape %s",
             tuple(inputs.shape[1:]),
@@ -200,7 +200,7 @@ def _wrap_with_inferred_loss(
         if any(map(is_lazy, module.parameters())):  # the first call sets the sizes
             module = copy.deepcopy(module)
             with torch.no_grad(), use_as_global_rng(RngTree(0).torch("init")):
-                module.eval()(as_features(inputs[:2], torch.float32))
+                module.eval()(as_float_inputs(inputs[:2], torch.float32))
         # Any loss will do for inspecting the outputs.
         bare = FlatModel.from_module(module, lambda outputs, labels: outputs)
         with torch.no_grad():

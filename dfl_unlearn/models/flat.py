@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -24,14 +24,24 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.losses import (
     KnownLoss,
     Loss,
-    builtin_losses,
+    builtin_per_sample_losses,
     is_dtype_error,
     resolve_loss,
 )
-from dfl_unlearn.models.modules.batch_norm_replacement import without_batch_norm
-from dfl_unlearn.models.modules.dropout import Dropout, training_mode_if_dropout
+from dfl_unlearn.models.modules.batch_norm_replacement import (
+    with_group_norm_for_batch_norm,
+)
 from dfl_unlearn.models.modules.dry_run import ModelDryRun, check_shapes
 from dfl_unlearn.models.modules.embeddings import add_token_cast_hooks
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    Dropout,
+    training_mode_if_dropout,
+)
+from dfl_unlearn.models.modules.float64_support import (
+    DtypeAdapter,
+    call_in_float32,
+    cast_like,
+)
 from dfl_unlearn.models.modules.initialization import (
     Start,
     frozen_params_to_buffers,
@@ -39,25 +49,20 @@ from dfl_unlearn.models.modules.initialization import (
     reset_parameters,
     unwrap_module,
 )
-from dfl_unlearn.models.modules.precision import (
-    DtypeAdapter,
-    call_in_float32,
-    cast_like,
-)
-from dfl_unlearn.models.modules.pretrained_state import (
+from dfl_unlearn.models.modules.pretraining_assumptions import (
     Saw,
     dropout_assumption,
     existing_weights_assumption,
     with_initial_weights_assumption,
 )
-from dfl_unlearn.models.modules.recurrent import add_initial_state_hooks
 from dfl_unlearn.models.modules.single_output import SingleOutput, extract_logits
 from dfl_unlearn.models.modules.validation import (
     BatchNorm,
     check_module_supported,
     has_dropout,
 )
-from dfl_unlearn.models.sequential.convolutions import recognize_conv_stack
+from dfl_unlearn.models.modules.vmap_recurrent import add_initial_state_hooks
+from dfl_unlearn.models.sequential.convnet_recognition import recognize_conv_stack
 from dfl_unlearn.models.sequential.loss_constants import (
     clipped_gradient_bound,
     convex_constants,
@@ -67,9 +72,9 @@ from dfl_unlearn.models.sequential.parameter_layout import (
     LinearStack,
     LossName,
     Segment,
+    peer_outputs_on_same_inputs,
     recognize_linear_stack,
     recognize_perceptron,
-    stack_outputs,
 )
 from dfl_unlearn.rng import RngTree
 
@@ -169,7 +174,7 @@ class FlatModel:
         module = unwrap_module(module)
         self.replaced: tuple[str, ...] = ()
         if batch_norm == "replace":
-            module, self.replaced = without_batch_norm(module)
+            module, self.replaced = with_group_norm_for_batch_norm(module)
         check_module_supported(module, batch_norm)
         self._module = frozen_params_to_buffers(copy.deepcopy(module)).eval()
         add_initial_state_hooks(self._module)
@@ -379,8 +384,8 @@ class FlatModel:
             Logits ``(B, C)`` (``[0, z]`` for one logit), or ``(B,)`` for a regression.
         """
         self._check_params(params)
-        features = as_features(inputs.to(params.device), params.dtype)
-        return self._to_predictions(self._outputs(self.named(params), features))
+        features = as_float_inputs(inputs.to(params.device), params.dtype)
+        return self._expand_single_logit(self._outputs(self.named(params), features))
 
     def named_logits(self, named: Mapping[str, Tensor], inputs: Tensor) -> Tensor:
         """Return what ``predict`` returns, for parameters given by name.
@@ -393,14 +398,14 @@ class FlatModel:
             Logits ``(B, C)``, or ``(B,)`` for a regression.
         """
         like = next(iter(named.values()))
-        features = as_features(inputs.to(like.device), like.dtype)
-        return self._to_predictions(self._outputs(named, features))
+        features = as_float_inputs(inputs.to(like.device), like.dtype)
+        return self._expand_single_logit(self._outputs(named, features))
 
     def named_sample_losses(self, named: Mapping[str, Tensor], batch: Batch) -> Tensor:
         """Return what ``sample_losses`` returns, for parameters given by name."""
         like = next(iter(named.values()))
         inputs, labels = _inputs_and_labels(batch)
-        features = as_features(inputs.to(like.device), like.dtype)
+        features = as_float_inputs(inputs.to(like.device), like.dtype)
         return self.named_losses(named, features, labels.to(like.device))
 
     def features(self, params: Tensor, inputs: Tensor) -> Tensor:
@@ -455,7 +460,7 @@ class FlatModel:
             The logits, ``(B, ...)``; ``(B,)`` if a built-in loss takes one number.
         """
         self._check_params(params)
-        features = as_features(inputs.to(params.device), params.dtype)
+        features = as_float_inputs(inputs.to(params.device), params.dtype)
         return self._outputs(self.named(params), features)
 
     def check_data(
@@ -495,7 +500,7 @@ class FlatModel:
         Returns:
             Shape ``(N, B, C)``, or ``(N, B)`` for a regression.
         """
-        features = as_features(inputs.to(params.device), params.dtype)
+        features = as_float_inputs(inputs.to(params.device), params.dtype)
         if self.structure is not None:
             return self._predict_all_batched(self.structure, params, features)
         # Batching convolutions over peers is slower than a loop on a CPU. With only
@@ -511,7 +516,7 @@ class FlatModel:
                 for name, part in self.named(row).items()
             }
             parts = [self._outputs(named, x) for x in chunks]
-            outputs.append(self._to_predictions(torch.cat(parts)))
+            outputs.append(self._expand_single_logit(torch.cat(parts)))
         return torch.stack(outputs)
 
     def sample_losses(self, params: Tensor, batch: Batch) -> Tensor:
@@ -526,7 +531,7 @@ class FlatModel:
         """
         self._check_params(params)
         inputs, labels = _inputs_and_labels(batch)
-        features = as_features(inputs.to(params.device), params.dtype)
+        features = as_float_inputs(inputs.to(params.device), params.dtype)
         return self.named_losses(self.named(params), features, labels.to(params.device))
 
     def loss(
@@ -606,7 +611,9 @@ class FlatModel:
         Returns:
             Shape ``(B,)``, what ``named_losses`` gives.
         """
-        return self._losses(self._squeeze(outputs, len(labels)), labels)
+        return self._losses(
+            self._check_and_squeeze_outputs(outputs, len(labels)), labels
+        )
 
     def losses_of(self, logits: Tensor, labels: Tensor) -> Tensor:
         """Return the data term of each sample from the result of ``named_logits``.
@@ -626,7 +633,7 @@ class FlatModel:
 
     def _losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
         if self._loss is None:
-            return builtin_losses(self.loss_name, outputs, labels)
+            return builtin_per_sample_losses(self.loss_name, outputs, labels)
         return self._loss(outputs, labels)
 
     def constants(
@@ -744,9 +751,13 @@ class FlatModel:
         }
         own = {**named, **buffers}
         if not self.random:
-            return self._squeeze(self._call_module(own, features), len(features))
+            return self._check_and_squeeze_outputs(
+                self._call_module(own, features), len(features)
+            )
         with training_mode_if_dropout(self._module, features.device):
-            return self._squeeze(self._call_module(own, features), len(features))
+            return self._check_and_squeeze_outputs(
+                self._call_module(own, features), len(features)
+            )
 
     def _call_module(self, own: Mapping[str, Tensor], features: Tensor) -> Tensor:
         """Run the module on parameters and buffers; outputs have the input dtype."""
@@ -770,7 +781,7 @@ class FlatModel:
         self.recast = self.recast or found is not outputs
         return found
 
-    def _squeeze(self, answer: Any, rows: int) -> Tensor:
+    def _check_and_squeeze_outputs(self, answer: Any, rows: int) -> Tensor:
         """Check the outputs' shape; drop the last dimension of single outputs."""
         outputs = extract_logits(answer)
         if rows == 1 and outputs.shape[:1] != (1,):
@@ -790,7 +801,7 @@ class FlatModel:
             )
         return outputs
 
-    def _to_predictions(self, outputs: Tensor) -> Tensor:
+    def _expand_single_logit(self, outputs: Tensor) -> Tensor:
         """Return logits ``[0, z]`` for a single logit, other outputs unchanged."""
         return (
             outputs
@@ -808,8 +819,10 @@ class FlatModel:
         single = self.loss_name != "cross-entropy"
         parts = []
         for rows in torch.split(params, chunk):
-            outputs = stack_outputs(stack, rows, x)
-            parts.append(self._to_predictions(outputs[..., 0] if single else outputs))
+            outputs = peer_outputs_on_same_inputs(stack, rows, x)
+            parts.append(
+                self._expand_single_logit(outputs[..., 0] if single else outputs)
+            )
         return torch.cat(parts)
 
     def _check_params(self, params: Tensor) -> None:

@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel, Segment
-from dfl_unlearn.models.sequential.parameter_layout import has_hooks
+from dfl_unlearn.models.sequential.parameter_layout import has_forward_hooks
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -35,7 +35,9 @@ class MatrixLayer:
         """
         if isinstance(self.module, nn.Conv2d):
             padding = self.module.padding
-            assert not isinstance(padding, str)  # rejected by ``matrix_layers``
+            assert not isinstance(
+                padding, str
+            )  # rejected by ``linear_and_conv_layers``
             read = functional.unfold(
                 inputs,
                 self.module.kernel_size,
@@ -69,7 +71,7 @@ class MatrixLayer:
         place.copy_(matrix.reshape(place.shape))
 
 
-def matrix_layers(
+def linear_and_conv_layers(
     model: FlatModel, *, skip_others: bool = False
 ) -> tuple[MatrixLayer, ...]:
     """Return the layers with parameters; all must be linear or plain convolutions.
@@ -114,7 +116,7 @@ def _unsupported_reason(
     kind = type(layer).__name__
     if type(layer) is not nn.Linear and type(layer) is not nn.Conv2d:
         return kind
-    if has_hooks(layer):
+    if has_forward_hooks(layer):
         return f"{kind} with hooks"
     if any(f"{prefix}{key}" not in model.segments for key in own):
         return f"{kind} that shares its parameters"
@@ -127,7 +129,7 @@ def _unsupported_reason(
 
 
 @contextmanager
-def trace_layers(
+def record_layer_inputs_outputs(
     layers: tuple[MatrixLayer, ...],
 ) -> Iterator[dict[str, tuple[Tensor, Tensor]]]:
     """Record the inputs and outputs of layers during one forward pass.

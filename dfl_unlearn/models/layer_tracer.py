@@ -20,17 +20,20 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode, handle_torch_function
 
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import dropout_enabled, training_mode_if_dropout
-from dfl_unlearn.models.modules.precision import DtypeAdapter
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    dropout_enabled,
+    training_mode_if_dropout,
+)
+from dfl_unlearn.models.modules.float64_support import DtypeAdapter
 from dfl_unlearn.models.sequential.layer_list import (
     NONE,
     LayerKind,
     LayerProgram,
     fuse_pooling,
 )
-from dfl_unlearn.models.sequential.parameter_layout import Segment, has_hooks
+from dfl_unlearn.models.sequential.parameter_layout import Segment, has_forward_hooks
 from dfl_unlearn.models.sequential.smooth_relu import SmeLU
-from dfl_unlearn.models.sequential.torch_calls import (
+from dfl_unlearn.models.sequential.torch_calls_to_layers import (
     LayerRecorder,
     SymbolicTensor,
     UnsupportedOperation,
@@ -50,7 +53,7 @@ _FOUND: WeakKeyDictionary[FlatModel, dict[object, LayerProgram | str]] = (
 )
 
 
-def trace_program(model: FlatModel, shape: tuple[int, ...]) -> LayerProgram | str:
+def trace_training_step(model: FlatModel, shape: tuple[int, ...]) -> LayerProgram | str:
     """Return the traced layers of a training step, or the reason there are none.
 
     ``shape`` is that of one input sample.
@@ -73,11 +76,13 @@ def _trace_and_validate(model: FlatModel, shape: tuple[int, ...]) -> LayerProgra
         raise UnsupportedOperation("a custom loss")
     module = _float32_module(model)
     for part in module.modules():
-        if has_hooks(part) or part._backward_hooks or part._backward_pre_hooks:
+        if has_forward_hooks(part) or part._backward_hooks or part._backward_pre_hooks:
             raise UnsupportedOperation(f"a hook on {type(part).__name__}")
         if type(part) is SmeLU:
-            vars(part).setdefault("forward", partial(_smelu, beta=part.beta))
-    first, second = (_trace_once(model, module, (rows, *shape)) for rows in (2, 3))
+            vars(part).setdefault("forward", partial(_traceable_smelu, beta=part.beta))
+    first, second = (
+        _trace_on_zero_batch(model, module, (rows, *shape)) for rows in (2, 3)
+    )
     if first != second or not is_stateless(model, shape):
         raise UnsupportedOperation("a module that changes from call to call")
     read = [i for op in first.operations for i in (op.weight, op.bias) if i != NONE]
@@ -131,12 +136,12 @@ def _training_mode(model: FlatModel, module: nn.Module) -> Iterator[None]:
         yield
 
 
-def _smelu(x: Tensor, beta: float) -> Any:
+def _traceable_smelu(x: Tensor, beta: float) -> Any:
     """Expose ``SmeLU`` to the tracer as a single call."""
-    return handle_torch_function(_smelu, (x,), x, beta)
+    return handle_torch_function(_traceable_smelu, (x,), x, beta)
 
 
-def _trace_once(
+def _trace_on_zero_batch(
     model: FlatModel, module: nn.Module, shape: tuple[int, ...]
 ) -> LayerProgram:
     """Trace the module on a batch of zeros."""
@@ -198,7 +203,7 @@ class _CallTracer(TorchFunctionMode):
         kwargs = kwargs or {}
         given = [self.symbol_of(value) for value in args]
         named = {k: self.symbol_of(v) for k, v in kwargs.items() if k != "inplace"}
-        result = args[0].clone() if func is _smelu else func(*args, **kwargs)
+        result = args[0].clone() if func is _traceable_smelu else func(*args, **kwargs)
         name = getattr(func, "__name__", "a function")
         if name == "__get__":
             name = getattr(getattr(func, "__self__", None), "__name__", name)
@@ -212,7 +217,7 @@ class _CallTracer(TorchFunctionMode):
     def _record_layer(
         self, func: object, given: list[Any], named: dict[str, Any], result: Any
     ) -> None:
-        name = "smelu" if func is _smelu else _NAMES.get(func)
+        name = "smelu" if func is _traceable_smelu else _NAMES.get(func)
         if name is None or not isinstance(result, Tensor):
             raise UnsupportedOperation
         strange = any(isinstance(each, Tensor) for each in (*given, *named.values()))

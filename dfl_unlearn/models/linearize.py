@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel, LabelledSamples
@@ -15,10 +15,10 @@ from dfl_unlearn.models.linearized_model import (
     LinearizationPoint,
     LinearizedModel,
     Origin,
-    provenance_of,
+    implied_weight_provenance,
 )
 from dfl_unlearn.models.modules.dry_run import first_error_line
-from dfl_unlearn.models.modules.pretrained_state import Saw
+from dfl_unlearn.models.modules.pretraining_assumptions import Saw
 from dfl_unlearn.rng import RngTree
 
 _BOUND = 10.0  # default Jacobian bound without public data
@@ -91,9 +91,9 @@ def linearized(
         most = 0 if public is None else None
         validate.integer(steps=steps, at_least=0, at_most=most, why="0 without public")
     rng, rows = RngTree(seed), None if public is None else _PublicData.of(public)
-    network = _base_model(model, rows)
+    network = _flat_model_with_convex_loss(model, rows)
     point = _expansion_point(network, start, rng)
-    origin = _weight_provenance(network, saw, given=start is not None)
+    origin = _worst_weight_provenance(network, saw, given=start is not None)
     if rows is None:
         return LinearizedModel(
             network, point, l2=l2, bound=bound or _BOUND, origin=origin
@@ -103,11 +103,13 @@ def linearized(
     origin = _worse_provenance(origin, "other_data")
     trial = LinearizedModel(network, point, l2=l2, bound=_BOUND, origin=origin)
     trial.check_data(rows.inputs, rows.num_classes)
-    point = _pretrain(network, point, rows, steps, rng)
+    point = _pretrain_on_public_samples(network, point, rows, steps, rng)
     if bound is None:
         norms = LinearizationPoint(network, point).norms
         parts = rows.inputs.split(network.rows_at_a_time)
-        bound = max(float(norms(as_features(x, torch.float64)).max()) for x in parts)
+        bound = max(
+            float(norms(as_float_inputs(x, torch.float64)).max()) for x in parts
+        )
     return LinearizedModel(
         network, point, l2=l2, bound=bound, origin=origin, public=rows.inputs
     )
@@ -157,7 +159,7 @@ class _PublicData:
         return max(2, int(self.labels.max()) + 1) if classes else 0
 
 
-def _base_model(
+def _flat_model_with_convex_loss(
     model: FlatModel | nn.Module | str, rows: _PublicData | None
 ) -> FlatModel:
     """Convert the argument to a plain ``FlatModel`` with a convex loss."""
@@ -193,13 +195,15 @@ def _expansion_point(network: FlatModel, start: Tensor | None, rng: RngTree) -> 
     return point.detach().cpu()
 
 
-def _weight_provenance(network: FlatModel, saw: Saw | None, *, given: bool) -> Origin:
+def _worst_weight_provenance(
+    network: FlatModel, saw: Saw | None, *, given: bool
+) -> Origin:
     """Return the worst stated provenance of the weights and the constants."""
     if given:
         return _worse_provenance(
-            saw or "unknown", provenance_of(network.lasting_condition)
+            saw or "unknown", implied_weight_provenance(network.lasting_condition)
         )
-    known = provenance_of(network.condition)
+    known = implied_weight_provenance(network.condition)
     if saw is None:
         return known
     return saw if known == "unknown" else _worse_provenance(saw, known)
@@ -211,7 +215,7 @@ def _worse_provenance(one: Origin, other: Origin) -> Origin:
 
 
 @torch.enable_grad()
-def _pretrain(
+def _pretrain_on_public_samples(
     network: FlatModel,
     point: Tensor,
     rows: _PublicData,

@@ -22,13 +22,13 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption, Source, State
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import KnownLoss
-from dfl_unlearn.models.modules.dropout import Dropout
 from dfl_unlearn.models.modules.dry_run import first_error_line
+from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
 from dfl_unlearn.models.modules.jacobian_norms import JacobianNorms, sample_digests
 from dfl_unlearn.models.modules.jacobian_products import forward_mode_jvp, layerwise_jvp
 
@@ -58,7 +58,7 @@ _ORIGINS: dict[Origin, tuple[Source, State, str]] = {
 }
 
 
-def provenance_of(condition: Assumption | None) -> Origin:
+def implied_weight_provenance(condition: Assumption | None) -> Origin:
     """Return the provenance of the weights that a model's ``condition`` implies."""
     if condition is None or condition.source == "set":
         return "no_data"
@@ -195,7 +195,7 @@ class LinearizedModel(FlatModel):
         tangent = cast(_LinearizedModule, self._module)
         parts = inputs.split(self.rows_at_a_time)
         return torch.cat(
-            [tangent.factors(as_features(x, torch.float64)) for x in parts]
+            [tangent.factors(as_float_inputs(x, torch.float64)) for x in parts]
         )
 
     def check_data(
@@ -214,7 +214,7 @@ class LinearizedModel(FlatModel):
         at = tangent.expansion
         try:
             self.outputs(torch.zeros(self.size), inputs[:2])
-            rows = as_features(inputs[:2], torch.float64)
+            rows = as_float_inputs(inputs[:2], torch.float64)
             found = str(at.products(at.module, at.module, rows)[1].dtype)
         except RuntimeError as error:
             found = first_error_line(error)
@@ -235,4 +235,4 @@ class LinearizedModel(FlatModel):
 
 
 def _digests(inputs: Tensor) -> list[bytes]:
-    return sample_digests(as_features(inputs, torch.float32))
+    return sample_digests(as_float_inputs(inputs, torch.float32))

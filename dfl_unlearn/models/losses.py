@@ -54,7 +54,9 @@ def resolve_loss(loss: KnownLoss | Loss) -> "tuple[LossName, CustomLoss | None]"
     return ("custom", CustomLoss(loss)) if name is None else (name, None)
 
 
-def builtin_losses(name: LossName, outputs: Tensor, labels: Tensor) -> Tensor:
+def builtin_per_sample_losses(
+    name: LossName, outputs: Tensor, labels: Tensor
+) -> Tensor:
     """Return a built-in loss per sample, for outputs ``(B, C)`` or ``(B,)``."""
     if name == "cross-entropy":
         return F.cross_entropy(outputs, labels, reduction="none")
@@ -79,7 +81,7 @@ class CustomLoss:
 
     def __call__(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the per-sample losses ``(B,)`` in the outputs' dtype."""
-        losses = self._call_with_fallbacks(
+        losses = self._call_with_dtype_fallbacks(
             outputs, 2 * labels - 1 if self.signed else labels
         )
         rows = tuple(labels.shape[:1])
@@ -101,7 +103,7 @@ class CustomLoss:
             )
         return losses.to(outputs.dtype)
 
-    def _call_with_fallbacks(self, outputs: Tensor, labels: Tensor) -> Tensor:
+    def _call_with_dtype_fallbacks(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the loss, called with the first combination of dtypes that works.
 
         Its constants may be float32 only, and its targets may have to be floats. The
@@ -114,11 +116,15 @@ class CustomLoss:
         if labels.is_floating_point():
             labels = labels.to(outputs)
         ways: list[Callable[[], Tensor]] = [
-            lambda: self._cast_loss(outputs)(outputs, labels),
-            lambda: self._cast_loss(outputs)(outputs, labels.to(outputs)),
+            lambda: self._loss_with_cast_constants(outputs)(outputs, labels),
+            lambda: self._loss_with_cast_constants(outputs)(
+                outputs, labels.to(outputs)
+            ),
             lambda: self._in_float32(outputs, labels),
             lambda: self._in_float32(outputs, labels.float()),
-            lambda: self._cast_loss(outputs.double())(outputs.double(), labels),
+            lambda: self._loss_with_cast_constants(outputs.double())(
+                outputs.double(), labels
+            ),
         ]
         if kind in self._way:
             return ways[self._way[kind]]()
@@ -138,9 +144,9 @@ class CustomLoss:
 
     def _in_float32(self, outputs: Tensor, labels: Tensor) -> Tensor:
         labels = labels.float() if labels.is_floating_point() else labels
-        return self._cast_loss(outputs.float())(outputs.float(), labels)
+        return self._loss_with_cast_constants(outputs.float())(outputs.float(), labels)
 
-    def _cast_loss(self, outputs: Tensor) -> Loss:
+    def _loss_with_cast_constants(self, outputs: Tensor) -> Loss:
         """Return the loss, with its constants cast to the outputs' dtype and device."""
         if not isinstance(self._loss, nn.Module):
             return self._loss

@@ -18,7 +18,8 @@ Example:
     >>> module(joined(images, ages)).shape
     torch.Size([5, 3])
 
-    ``joined(images, ages)`` are the inputs that ``PeerData.from_tensors`` takes.
+    ``joined(images, ages)`` are the inputs that
+    ``PeerData.from_tensors`` takes.
 """
 
 from math import prod
@@ -27,7 +28,7 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.errors import InvalidArgumentError
 
 
@@ -87,7 +88,7 @@ def joined(*inputs: Tensor) -> Tensor:
         )
     if any(each.dtype != torch.uint8 for each in inputs):
         kind = torch.float64 if _has_double(inputs) else torch.float32
-        inputs = tuple(as_features(each, kind) for each in inputs)
+        inputs = tuple(as_float_inputs(each, kind) for each in inputs)
     return torch.cat([each.reshape(rows[0], -1) for each in inputs], dim=1)
 
 

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import PARAMETERS, check_limit
+from dfl_unlearn._core.run_size_limits import PARAMETERS, check_limit
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.sequential.convolutions import AsImage
-from dfl_unlearn.models.sequential.smooth_relu import rectifier
+from dfl_unlearn.models.sequential.convnet_recognition import AsImage
+from dfl_unlearn.models.sequential.smooth_relu import smelu_or_relu
 from dfl_unlearn.models.zoo import head, image_shape, models
 
 
@@ -70,7 +70,7 @@ def resnet8(
         AsImage(image),
         nn.Conv2d(image[0], width, 3, padding=1, bias=False),
         nn.GroupNorm(groups, width),
-        rectifier(smooth),
+        smelu_or_relu(smooth),
         _ResidualBlock(width, width, 1, groups, smooth),
         _ResidualBlock(width, 2 * width, 2, groups, smooth),
         _ResidualBlock(2 * width, 4 * width, 2, groups, smooth),
@@ -90,7 +90,7 @@ class _ResidualBlock(nn.Module):
         super().__init__()
         self.stride = stride
         self.added = outer - inner
-        self.act = rectifier(smooth)
+        self.act = smelu_or_relu(smooth)
         self.conv1 = nn.Conv2d(inner, outer, 3, stride, padding=1, bias=False)
         self.norm1 = nn.GroupNorm(groups, outer)
         self.conv2 = nn.Conv2d(outer, outer, 3, padding=1, bias=False)

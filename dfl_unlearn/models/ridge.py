@@ -9,7 +9,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import KnownLoss, Loss
-from dfl_unlearn.models.zoo import _dense_module, head, models
+from dfl_unlearn.models.zoo import _mlp_module, head, models
 
 _MOST_FEATURES = 8192  # the sums then take 268 MB
 
@@ -55,7 +55,7 @@ def ridge_head(
     """
     validate.number(l2=l2, above=0, why="the least-squares solution must be unique")
     outputs, _ = head(num_classes)
-    module = _dense_module(input_shape, (), outputs, bias=False)
+    module = _mlp_module(input_shape, (), outputs, bias=False)
     if prod(input_shape) > _MOST_FEATURES:
         raise UnsupportedModelError(
             f"input_shape: must have at most {_MOST_FEATURES} features for ridge-head, "

@@ -10,12 +10,12 @@ from typing import Any, cast
 from torch import nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import PARAMETERS, check_limit
+from dfl_unlearn._core.run_size_limits import PARAMETERS, check_limit
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import KnownLoss
-from dfl_unlearn.models.sequential.convolutions import AsImage
-from dfl_unlearn.models.sequential.smooth_relu import rectifier
+from dfl_unlearn.models.sequential.convnet_recognition import AsImage
+from dfl_unlearn.models.sequential.smooth_relu import smelu_or_relu
 from dfl_unlearn.registry import E, Registry
 
 
@@ -79,7 +79,7 @@ def linear(
             "linear: must be used for a regression (num_classes=0), got num_classes="
             f"{num_classes}; use logistic"
         )
-    return FlatModel(_dense_module(input_shape, (), 1, bias), "squared-error", l2=l2)
+    return FlatModel(_mlp_module(input_shape, (), 1, bias), "squared-error", l2=l2)
 
 
 @models.register("logistic")
@@ -114,7 +114,7 @@ def logistic(
         )
     if num_classes == 2:
         outputs, loss = 1, "binary-logistic"
-    module = _dense_module(input_shape, (), outputs, bias)
+    module = _mlp_module(input_shape, (), outputs, bias)
     return FlatModel(module, loss, l2=l2, zero_start=zero_start)
 
 
@@ -139,7 +139,7 @@ def linear_head(
     outputs, loss = head(num_classes)
     if num_classes == 2:
         outputs, loss = 1, "binary-logistic"
-    module = _dense_module(input_shape, (), outputs, bias=False)
+    module = _mlp_module(input_shape, (), outputs, bias=False)
     return FlatModel(module, loss, l2=l2, zero_start=True)
 
 
@@ -171,7 +171,7 @@ def mlp(
     for width in hidden:
         validate.integer(hidden=width, at_least=1)
     outputs, loss = head(num_classes)
-    module = _dense_module(input_shape, hidden, outputs, bias, smooth)
+    module = _mlp_module(input_shape, hidden, outputs, bias, smooth)
     return FlatModel(module, loss, l2=l2)
 
 
@@ -219,17 +219,17 @@ def small_cnn(
         AsImage(image),
         nn.Conv2d(image[0], channels[0], 3, padding=1, bias=bias),
         nn.AvgPool2d(2) if smooth else nn.MaxPool2d(2),
-        rectifier(smooth),
+        smelu_or_relu(smooth),
         nn.Conv2d(channels[0], channels[1], 3, padding=1, bias=bias),
         nn.AvgPool2d(2) if smooth else nn.MaxPool2d(2),
-        rectifier(smooth),
+        smelu_or_relu(smooth),
         nn.Flatten(),
         nn.Linear(features, outputs, bias=bias),
     )
     return FlatModel(module, loss, l2=l2)
 
 
-def _dense_module(
+def _mlp_module(
     input_shape: Sequence[int],
     hidden: Sequence[int],
     outputs: int,
@@ -244,7 +244,7 @@ def _dense_module(
     layers: list[nn.Module] = [nn.Flatten()]
     for depth, (inner, outer) in enumerate(pairwise(widths)):
         if depth:
-            layers.append(rectifier(smooth))
+            layers.append(smelu_or_relu(smooth))
         layers.append(nn.Linear(inner, outer, bias=bias))
     return nn.Sequential(*layers)
 

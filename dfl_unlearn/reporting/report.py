@@ -6,17 +6,17 @@
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from dfl_unlearn._core.files.atomic import write_file, writing
+from dfl_unlearn._core.files.atomic_write import write_file, writing
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.reporting.html.flower_app import app_page
 from dfl_unlearn.reporting.html.run import run_page
-from dfl_unlearn.reporting.html.runs.comparison import Example
+from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
 from dfl_unlearn.reporting.html.sweep import sweep_page
-from dfl_unlearn.reporting.plots.dispatch import as_view
+from dfl_unlearn.reporting.plots.resolve_arguments import as_view
 from dfl_unlearn.reporting.results.flower_app import AppView
-from dfl_unlearn.reporting.results.sweep import SweepView
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.unlearning.contracts import Outcome
 
 Source = (

@@ -95,7 +95,7 @@ class TensorBoard:
         holds the certificate's epsilon and text. For labels see ``ResultsView.labels``.
         """
         for world in WORLDS:
-            scalars = _network_scalars(table, world)
+            scalars = _network_or_peer_mean_metrics(table, world)
             texts = {}
             if world == "after":
                 epsilon = None if certificate is None else certificate.epsilon
@@ -104,7 +104,7 @@ class TensorBoard:
                 texts["certificate"] = str(certificate or "no certificate")
             if not scalars and not texts:
                 continue
-            place = self._folder / "forgetting" / _file_name(label) / world
+            place = self._folder / "forgetting" / _safe_directory_name(label) / world
             for old in place.glob("events.out.tfevents.*"):
                 old.unlink()  # purging hides scalars only, not the certificate's text
             writer = _open_writer(place, purge_step=0)
@@ -146,7 +146,7 @@ def _write_scalars(writer: Any, scalars: dict[str, Any], step: int) -> None:
     writer.flush()
 
 
-def _network_scalars(table: ResultsTable, world: str) -> dict[str, Any]:
+def _network_or_peer_mean_metrics(table: ResultsTable, world: str) -> dict[str, Any]:
     """Return one value per metric and set: the network's, else the mean over peers."""
     network: dict[str, float] = {}
     peers: dict[str, list[float]] = {}
@@ -161,6 +161,6 @@ def _network_scalars(table: ResultsTable, world: str) -> dict[str, Any]:
     return {name: np.mean(values) for name, values in peers.items()} | network
 
 
-def _file_name(label: str) -> str:
+def _safe_directory_name(label: str) -> str:
     """Convert a label to a safe directory name."""
     return "".join(c if c.isalnum() or c in "-_.=" else "_" for c in label).strip(".")

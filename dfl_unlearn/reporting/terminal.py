@@ -6,28 +6,28 @@ from dataclasses import replace
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
-from dfl_unlearn.engine.run import TrainedRun, describe_scoring
+from dfl_unlearn.engine.run import TrainedRun, describe_scored_test_samples
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.reporting.results.protocol_comparison import (
     COSTS,
     ComparisonTable,
     comparison_tables,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.exact_influence import best_influence
-from dfl_unlearn.tracing.reach import MEASURED
+from dfl_unlearn.tracing.reach_time_summary import MEASURED
 from dfl_unlearn.unlearning.contracts import Outcome
 
 WIDTH = 100
 _ROUNDS = (1, 2, 4, 8, 16, 64)
 
 
-def training_lines(trained: TrainedRun) -> list[str]:
+def training_result_lines(trained: TrainedRun) -> list[str]:
     """Return a line on the training result, and a second if test data were sampled."""
     history = trained.history
     assert history is not None
     last, peers = history.accuracy[-1], len(trained.topology.members)
-    part = describe_scoring(trained)
+    part = describe_scored_test_samples(trained)
     return [
         f"TRAINED  {peers} peers, {trained.state.round} rounds, "
         f"{trained.info['seconds']:.2f} s: {trained.rising_score} {last.mean():.4f} "
@@ -40,7 +40,7 @@ def training_lines(trained: TrainedRun) -> list[str]:
     ]
 
 
-def influence_lines(trained: TrainedRun, source: int) -> list[str]:
+def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     """Return a table of a peer's influence by hop and round; [] without a record."""
     if trained.record is None:
         return []
@@ -75,7 +75,7 @@ def comparison_lines(
 def table_lines(side: ComparisonTable, *, legend: bool = True) -> list[str]:
     """Return the headline, table, legend and notes of a comparison."""
     head, *rows = table_cells(side)
-    cells = [*_stack_header(head, rows), *rows]
+    cells = [*_wrap_column_titles(head, rows), *rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     gap = "  " if sum(widths) + 2 * len(widths) <= WIDTH else " "
     lines = [*wrap_lines(side.headline), ""]
@@ -127,7 +127,9 @@ def wrap_lines(text: str, *, first: str = "", later: str = "") -> list[str]:
     return [line.replace("\0", " ") for line in lines]
 
 
-def _stack_header(head: Sequence[str], rows: Sequence[list[str]]) -> list[list[str]]:
+def _wrap_column_titles(
+    head: Sequence[str], rows: Sequence[list[str]]
+) -> list[list[str]]:
     """Wrap each column title to the width of its column; align at the last line."""
     titles = []
     for title, *cells in zip(head, *rows, strict=True):

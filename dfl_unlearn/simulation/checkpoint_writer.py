@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from dfl_unlearn._core.signals import StoppedError, defer_signals
+from dfl_unlearn._core.graceful_shutdown import StoppedError, defer_signals
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.rounds.evaluation_history import Evaluated

@@ -19,14 +19,15 @@ from typing import Any
 from torch import nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import sync_folder
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.atomic_write import sync_folder
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.match_inputs import bind_topology_schedule
-from dfl_unlearn.engine.personal_state import without_statistics
+from dfl_unlearn.engine.personal_state import without_curvature_statistics
 from dfl_unlearn.engine.rounds.evaluation_history import (
     describe_numerics,
     history_to_rows,
@@ -37,14 +38,13 @@ from dfl_unlearn.engine.rounds.evaluation_history import (
 from dfl_unlearn.engine.rounds.round_recorder import PartialRecord
 from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.scoring.sampled_estimate import scoring_numerics_entries
-from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.engine.trainers.least_squares import closed_form_config
+from dfl_unlearn.engine.trainers.least_squares import with_least_squares_trainer
 from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
 from dfl_unlearn.engine.training.loop import TrainingPlan, train
 from dfl_unlearn.engine.training.privacy_spending import (
     TRAINING,
-    spend_training_budget,
-    with_allowed_record,
+    spend_training_privacy_budget,
+    with_storable_record_parts,
 )
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
@@ -56,31 +56,31 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.checkpoint_writer import CheckpointWriter
 from dfl_unlearn.simulation.folder.checkpoint import (
     RunIdentity,
-    check_same_training,
+    check_same_training_settings,
     load_latest_checkpoint,
     write_checkpoint,
 )
-from dfl_unlearn.simulation.folder.commit import PERSONAL, finish_commit
+from dfl_unlearn.simulation.folder.commit_request import PERSONAL, finish_commit
 from dfl_unlearn.simulation.folder.data_manifest import check_same_data
 from dfl_unlearn.simulation.folder.format_version import write_manifest
 from dfl_unlearn.simulation.folder.model_manifest import write_initial_params
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
-    check_noise_stream,
+    check_same_random_stream,
     config_from_dict,
     config_to_dict,
-    finish_run,
     initial_manifest,
     load_personal_state,
     read_applied_requests,
     read_data_and_model,
     read_ledger,
     read_manifest,
+    read_manifest_and_state,
     read_run,
-    read_state,
     remove_unused_ledger,
     stored_ledger_head,
+    write_finished_run,
 )
 from dfl_unlearn.simulation.folder.topology_and_history import (
     read_topology,
@@ -118,7 +118,7 @@ class UnfinishedRun:
     def identity(self) -> RunIdentity:
         """The properties that the run's checkpoints must match."""
         known = self.manifest
-        with detect_corruption(f"{self.folder.root}/{_MANIFEST}"):
+        with reraise_as_corruption(f"{self.folder.root}/{_MANIFEST}"):
             return RunIdentity(
                 training=known["training"],
                 data=known["data"]["fingerprint"],
@@ -133,7 +133,7 @@ class UnfinishedRun:
 
     def training_plan(self, execution: ExecutionConfig) -> TrainingPlan:
         """Return the plan that continues the run with the arithmetic it began with."""
-        with detect_corruption(f"{self.folder.root}/{_MANIFEST}"):
+        with reraise_as_corruption(f"{self.folder.root}/{_MANIFEST}"):
             arithmetic = recorded_numerics(self.manifest["info"]["arithmetic"])
         inputs = self.topology, self.data, self.model, self.config
         return TrainingPlan(*inputs, execution, arithmetic)
@@ -143,7 +143,7 @@ def create_resumable_run(folder: RunFolder, plan: TrainingPlan) -> UnfinishedRun
     """Make a folder resumable before the first round; no budget is spent yet."""
     topology, data, model, config = plan.topology, plan.data, plan.model, plan.config
     # Detect an insufficient privacy budget before anything is written.
-    spend_training_budget(
+    spend_training_privacy_budget(
         PrivacyLedger(config.privacy_budget), config.private, config.rounds
     )
     named = plan.kernel_config
@@ -183,24 +183,24 @@ def open_for_resuming(
     to train.
     """
     folder.remove_leftovers()
-    with detect_corruption(f"{folder.root}/{_MANIFEST}"):
+    with reraise_as_corruption(f"{folder.root}/{_MANIFEST}"):
         finish_commit(folder)
         manifest = read_manifest(folder)
         if config is not None:
             config = bind_topology_schedule(config, read_topology(folder, manifest))
             if _uses_least_squares(manifest["training"]):
-                config = closed_form_config(config)
-            config = with_allowed_record(config)
+                config = with_least_squares_trainer(config)
+            config = with_storable_record_parts(config)
             if config.kernel == "probe":  # the run stores the selected kernel
                 config = replace(config, kernel=manifest["training"]["kernel"])
             if config.patience is not None:  # the run stores the best round
                 found_rounds = manifest["training"]["rounds"]
                 config = replace(with_fixed_lr_schedule(config), rounds=found_rounds)
-            check_same_training(config_to_dict(config), manifest["training"])
+            check_same_training_settings(config_to_dict(config), manifest["training"])
             rounds = config.rounds if rounds is None else rounds
         planned = manifest["training"]["rounds"]
         wanted = planned if rounds is None else rounds
-        _check_rounds(manifest["training"], wanted)
+        _check_rounds_extendable(manifest["training"], wanted)
         if folder.is_done:
             run = read_run(folder.root, data=data, model=model)
             if wanted <= max(planned, run.state.round):
@@ -245,7 +245,7 @@ def train_in_folder(
     if ledger.head[0] == 0 and start is None and config.private is not None:
         # Killed between the first entry's two lines; the digest covers both.
         ledger = PrivacyLedger(config.privacy_budget).again(folder.path(LEDGER))
-    _spend_missing_budget(ledger, config, manifest["planned"])
+    _spend_unlisted_privacy_budget(ledger, config, manifest["planned"])
     if start is not None:
         _log.info("%s: resuming after round %d", folder.root, start.state.round)
     writer = CheckpointWriter(
@@ -285,7 +285,7 @@ def train_in_folder(
     personal = load_personal_state(
         folder, manifest, peers=run.data.n, size=run.model.size
     )
-    return finish_run(
+    return write_finished_run(
         folder,
         manifest,
         replace(
@@ -303,7 +303,7 @@ def _read_unfinished_run(
     data: PeerData | None,
     model: FlatModel | nn.Module | None,
 ) -> UnfinishedRun:
-    check_noise_stream(folder, manifest)
+    check_same_random_stream(folder, manifest)
     _check_manifest_complete(manifest)
     data, model = read_data_and_model(folder, manifest, data, model)
     check_same_data(folder, manifest, data, DataMismatchError)
@@ -337,7 +337,7 @@ def _uses_least_squares(training: Mapping[str, Any]) -> bool:
     return bool(training["trainer"].get("use") == "least-squares")
 
 
-def _check_rounds(training: Mapping[str, Any], wanted: int) -> None:
+def _check_rounds_extendable(training: Mapping[str, Any], wanted: int) -> None:
     """Reject fewer rounds, and more rounds if that would change earlier ones."""
     planned = training["rounds"]
     if wanted < planned:
@@ -371,10 +371,10 @@ def _extend_run(run: UnfinishedRun) -> UnfinishedRun:
     ledger = read_ledger(folder, manifest, config)
     first = manifest["training"]["rounds"] if done is None else done.state.round
     extra = config.rounds - first
-    spend_training_budget(ledger.fork(), config.private, extra, first=first)
+    spend_training_privacy_budget(ledger.fork(), config.private, extra, first=first)
     changes: dict[str, Any] = {}
     if done is not None:
-        manifest, _ = read_state(folder)
+        manifest, _ = read_manifest_and_state(folder)
         run = replace(run, manifest=manifest)
         rows = [] if done.history is None else history_to_rows(done.history)
         info, record = done.info, None if run.requests else done.record
@@ -395,7 +395,9 @@ def _extend_run(run: UnfinishedRun) -> UnfinishedRun:
         os.unlink(folder.path(_DONE))
         sync_folder(folder.root)
         changes = {"ledger": list(ledger.head), "ahead": done.ahead}
-        if not without_statistics(done.personal):  # further training invalidates them
+        if not without_curvature_statistics(
+            done.personal
+        ):  # further training invalidates them
             changes["personal"] = None
     planned = manifest.get("planned", [])  # absent in older folders
     longer = {
@@ -418,7 +420,7 @@ def _planned_rounds_entry(
     return {"first": first, "rounds": rounds, "after": ledger.head[0]}
 
 
-def _spend_missing_budget(
+def _spend_unlisted_privacy_budget(
     ledger: PrivacyLedger,
     config: SimulationConfig,
     planned: Sequence[Mapping[str, int]],
@@ -438,6 +440,6 @@ def _spend_missing_budget(
             for entry in ledger.entries
         )
         if not charged:
-            spend_training_budget(
+            spend_training_privacy_budget(
                 ledger, config.private, part["rounds"], first=part["first"]
             )

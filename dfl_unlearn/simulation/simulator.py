@@ -15,23 +15,23 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.callbacks import Callback, notify_callbacks
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.device import check_device
-from dfl_unlearn.engine.events.checks import check_event_settings
+from dfl_unlearn.engine.events.settings_checks import check_event_settings
 from dfl_unlearn.engine.failures.byzantine import MessageAttack
-from dfl_unlearn.engine.failures.push_sum_mass import warn_if_mass_is_small
+from dfl_unlearn.engine.failures.push_sum_mass import warn_if_push_sum_mass_is_small
 from dfl_unlearn.engine.failures.round_faults import check_topology_compatibility
 from dfl_unlearn.engine.match_inputs import (
     bind_topology_schedule,
     check_topology_schedule,
-    coerce_labels,
+    float_labels_to_classes,
     match_peer_names,
 )
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.evaluation_history import peer_scores, versions
-from dfl_unlearn.engine.rounds.shard import local_layer_slices
+from dfl_unlearn.engine.rounds.shard import unaveraged_layer_slices
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import optional_method
-from dfl_unlearn.engine.trainers.least_squares import config_for_model
+from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.engine.trainers.push_sum import PushSum
 from dfl_unlearn.engine.training.curvature_statistics import check_statistics_storable
 from dfl_unlearn.engine.training.defaults import converging
@@ -50,7 +50,7 @@ from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.inputs import as_topology
+from dfl_unlearn.topology.input_conversion import as_topology
 from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
 
 __all__ = [
@@ -264,14 +264,14 @@ def plan_training(
         ResourceError: If memory or the device is missing.
     """
     topology, data = match_peer_names(as_topology(topology, n=data.n), data)
-    data = coerce_labels(model, data)
+    data = float_labels_to_classes(model, data)
     model = as_model(model, data)
     if config is None:
         seed = 0 if seed is None else seed
         config = converging(data, model, rounds=rounds, seed=seed)
         if topology.stochastic == "column" and config.trainer == DSgd():
             config = replace(config, trainer=PushSum())
-    config = bind_topology_schedule(config_for_model(config, model), topology)
+    config = bind_topology_schedule(closed_form_if_ridge_head(config, model), topology)
     if topology.n != data.n:
         raise TopologyError(
             f"topology: must have as many peers as the data, got {topology.n} peers "
@@ -290,7 +290,7 @@ def plan_training(
         )
     check_device(config, execution)
     _check_custom_averaging(model, config)
-    local_layer_slices(model, config)
+    unaveraged_layer_slices(model, config)
     model.check_data(data.store.inputs, data.num_classes)
     if config.kernel != "auto":
         _ = plan.kernel_config  # raises if the requested kernel cannot run here
@@ -303,7 +303,10 @@ def run_training(
 ) -> TrainedRun:
     """Train a validated plan from the first round, in ``folder`` if one is given."""
     if folder is not None:
-        from dfl_unlearn.simulation.folder.run_io import check_storable, open_folder
+        from dfl_unlearn.simulation.folder.run_io import (
+            check_storable,
+            open_or_create_run_folder,
+        )
         from dfl_unlearn.simulation.resuming import (
             create_resumable_run,
             train_in_folder,
@@ -311,7 +314,7 @@ def run_training(
 
         check_storable(plan.config, folder)
     config, best = plan.config, None
-    warn_if_mass_is_small(config, config.schedule or plan.topology)
+    warn_if_push_sum_mass_is_small(config, config.schedule or plan.topology)
     if config.kernel == "probe":
         plan = replace(plan, config=with_fastest_kernel(plan.data, plan.model, config))
     if config.patience is not None:
@@ -321,7 +324,7 @@ def run_training(
     if folder is None:
         run = train(plan, callbacks, label="training", start=best)
     else:
-        kept = open_folder(folder)
+        kept = open_or_create_run_folder(folder)
         with kept.locked():
             begun = create_resumable_run(kept, plan)
             run = train_in_folder(begun, plan, callbacks, fresh=True, start=best)

@@ -19,7 +19,7 @@ import numpy as np
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
-from dfl_unlearn._core.files.atomic import replace_file
+from dfl_unlearn._core.files.atomic_write import replace_file
 from dfl_unlearn._core.files.config_file import read_config_file
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -163,7 +163,7 @@ def _graphml_attributes(attributes: Mapping[Any, Any], strict: bool) -> dict[str
     }
 
 
-def default_mixing(graph: nx.Graph) -> str:
+def default_mixing_rule(graph: nx.Graph) -> str:
     """Return the default mixing rule for a graph."""
     return "out-degree" if graph.is_directed() else DEFAULT_MIXING
 
@@ -214,7 +214,7 @@ def _build_from_family(
     )
     if graph.number_of_nodes() == 1:
         return Topology.single()
-    mixing = mixing or default_mixing(graph)
+    mixing = mixing or default_mixing_rule(graph)
     topology = Topology.from_graph(graph, mixing, name=title, **options)
     return replace(topology, server=True) if graph.graph.get("server") else topology
 
@@ -244,7 +244,7 @@ def _load_graph(
         )
     try:
         return Topology.of_peers(
-            graph, mixing or default_mixing(graph), name=path.stem, labels=labels
+            graph, mixing or default_mixing_rule(graph), name=path.stem, labels=labels
         )
     except TopologyError as error:
         raise type(error)(f"{where}: {str(error).removeprefix('graph: ')}") from error

@@ -137,7 +137,7 @@ def erdos_renyi(n: int, *, p: float | None = None, seed: int = 0) -> nx.Graph:
     share = min(1.0, 2 * math.log(n) / n) if p is None else p
     validate.number(p=share, above=0.0, at_most=1.0)
     check_graph_size(n, share * n * (n - 1) / 2)
-    return _draw_connected(
+    return _redraw_until_connected(
         lambda generator: nx.fast_gnp_random_graph(
             n, share if 1.0 - share < 1.0 else 0.0, seed=generator
         ),
@@ -173,7 +173,7 @@ def random_regular(n: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
             f"degree: n * degree must be even, got {n} * {degree}; "
             f"use degree {degree + 1} or another n"
         )
-    return _draw_connected(
+    return _redraw_until_connected(
         lambda generator: nx.random_regular_graph(degree, n, seed=generator),
         seed,
         f"degree: must be at least 2 for a connected graph of {n} peers, got {degree}",
@@ -207,7 +207,7 @@ def watts_strogatz(n: int, *, k: int = 4, p: float = 0.2, seed: int = 0) -> nx.G
         raise InvalidArgumentError(
             f"k: must be even, half to either side, got {k}; use {k - 1} or {k + 1}"
         )
-    return _draw_connected(
+    return _redraw_until_connected(
         lambda generator: nx.watts_strogatz_graph(n, k, p, seed=generator),
         seed,
         f"k: must be large enough for a connected graph of {n} peers, got {k}; "
@@ -233,7 +233,7 @@ def barabasi_albert(n: int, *, m: int = 2, seed: int = 0) -> nx.Graph:
     validate.integer(m=m, at_least=1)
     n = _check_peer_count(n, at_least=m + 1)
     check_graph_size(n, m * (n - m))
-    return _draw_connected(
+    return _redraw_until_connected(
         lambda generator: nx.barabasi_albert_graph(n, m, seed=generator),
         seed,
         f"m: must be at least 1, got {m}",
@@ -271,7 +271,7 @@ def stochastic_block(
     chance = [
         [inner if a == b else outer for b in range(blocks)] for a in range(blocks)
     ]
-    graph = _draw_connected(
+    graph = _redraw_until_connected(
         lambda generator: nx.stochastic_block_model(sizes, chance, seed=generator),
         seed,
         f"p_in, p_out: must be large enough for a connected graph of {n} peers in "
@@ -378,7 +378,7 @@ def _squarest_grid_rows(n: int) -> int | None:
     return fit[-1] if fit else None
 
 
-def _draw_connected(
+def _redraw_until_connected(
     draw: Callable[[np.random.Generator], nx.Graph], seed: int, advice: str
 ) -> nx.Graph:
     """Redraw with an incremented key until the graph is connected."""

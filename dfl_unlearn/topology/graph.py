@@ -40,7 +40,7 @@ from dfl_unlearn.topology.simple_graph import (
 )
 from dfl_unlearn.topology.spectrum import (
     DENSE_LIMIT,
-    is_normal,
+    is_normal_matrix,
     is_symmetric,
     mixing_rounds_from_powers,
     mixing_rounds_from_rate,
@@ -88,8 +88,8 @@ class Topology:
         stochastic: Whether W is ``doubly``, ``row`` or ``column`` stochastic.
         connected: Whether the graph must be connected; False only for single rounds of
             a schedule.
-        left: Peers that have left, ascending; see ``topology.departure``. They have no
-            edges, and are ignored for connectivity, spectrum and diameter.
+        left: Peers that have left, ascending; see ``topology.peer_departure``. They
+            have no edges, and are ignored for connectivity, spectrum and diameter.
         server: Whether all messages go through a server, which holds no data and is not
             a peer. Every peer then gets the global mean, so the graph is complete.
 
@@ -392,7 +392,7 @@ class Topology:
         if self.n == 1 or tolerance >= 1.0:
             return 0
         symmetric = is_symmetric(self.weights)
-        if symmetric or is_normal(self.weights):
+        if symmetric or is_normal_matrix(self.weights):
             return mixing_rounds_from_rate(self.slem, tolerance)
         if self.n > DENSE_LIMIT:
             raise ResourceError(

@@ -33,7 +33,11 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.adjacency import adjacency_matrix
-from dfl_unlearn.topology.spectrum import extreme_eigenvalues, slem, spectral_gap
+from dfl_unlearn.topology.spectrum import (
+    second_and_last_eigenvalues,
+    slem,
+    spectral_gap,
+)
 
 Stochastic = Literal["doubly", "row", "column"]
 Matrix: TypeAlias = csr_array | NDArray[np.float64]
@@ -156,7 +160,9 @@ def best_constant(graph: nx.Graph) -> csr_array:
     links = _undirected_adjacency(graph, "best-constant")
     degree = _largest_degree(links)
     # I - L / (2 degree) is stochastic, and its extreme eigenvalues give those of L.
-    second, smallest = extreme_eigenvalues(_constant_weight_matrix(links, 0.5 / degree))
+    second, smallest = second_and_last_eigenvalues(
+        _constant_weight_matrix(links, 0.5 / degree)
+    )
     fastest = 2.0 / (2.0 * degree * ((1.0 - second) + (1.0 - smallest)))
     return _constant_weight_matrix(links, min(fastest, 1.0 / degree))
 
@@ -272,10 +278,10 @@ def checked(
         raise InvalidMixingMatrixError(
             f"weights: must have shape ({n}, {n}), one row per peer, got {matrix.shape}"
         )
-    _check_entries(matrix, graph)
+    _check_and_clean_entries(matrix, graph)
     _check_sums(matrix, stochastic)
     if connected:
-        _check_converges(matrix)
+        _check_irreducible_aperiodic(matrix)
     return matrix
 
 
@@ -345,7 +351,7 @@ def _as_csr(weights: Matrix) -> csr_array:
     return matrix
 
 
-def _check_entries(matrix: csr_array, graph: nx.Graph) -> None:
+def _check_and_clean_entries(matrix: csr_array, graph: nx.Graph) -> None:
     """Reject negative, non-finite and non-edge entries; zero those in tolerance."""
     entries = coo_array(matrix)
     rows, columns = entries.coords
@@ -396,7 +402,7 @@ def _check_sums(matrix: csr_array, stochastic: Stochastic) -> None:
             )
 
 
-def _check_converges(matrix: csr_array) -> None:
+def _check_irreducible_aperiodic(matrix: csr_array) -> None:
     """Reject a stochastic matrix with SLEM 1, i.e. a reducible or periodic one."""
     count, parts = csgraph.connected_components(matrix, connection="strong")
     if count > 1:

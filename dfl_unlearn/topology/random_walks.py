@@ -100,7 +100,7 @@ def walk_matrix(
     if lazy > 0:
         transition = csr_array(transition + lazy * eye_array(topology.n))
     if avoid is not None:
-        transition = _remove_moves_to(topology, transition, avoid)
+        transition = _remove_transitions_into(topology, transition, avoid)
     transition.eliminate_zeros()
     scale = 1.0 / transition.sum(axis=1)
     transition = csr_array(diags_array(scale) @ transition)
@@ -324,7 +324,7 @@ def refuse_dead_ends(topology: Topology, avoid: int) -> None:
         )
 
 
-def _remove_moves_to(
+def _remove_transitions_into(
     topology: Topology, transition: csr_array, avoid: int
 ) -> csr_array:
     """Remove all transitions into a peer; the caller renormalises the rows."""

@@ -6,7 +6,7 @@ import networkx as nx
 from scipy.sparse import csgraph
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import EDGES, PEERS, check_limit
+from dfl_unlearn._core.run_size_limits import EDGES, PEERS, check_limit
 from dfl_unlearn.errors import (
     DisconnectedGraphError,
     TopologyError,
@@ -97,15 +97,15 @@ def build_simple_graph(
         links = _links.drop_directions(
             links, source, forced=make_undirected, merge=merge_parallel
         )
-    links = _links.reorder_vertices(links, places)
+    links = _links.renumbered_subgraph(links, places)
     links = _links.merge_parallel_edges(links, source, merge=merge_parallel)
     if largest_component:
         kept = _links.largest_component_vertices(links)
         if len(kept) < links.n:
-            _links.warn_user(
+            _links.warn_ambiguous_input(
                 f"{source}: kept the largest component, {len(kept)} of {links.n} peers"
             )
-            links = _links.reorder_vertices(links, kept.tolist())
+            links = _links.renumbered_subgraph(links, kept.tolist())
     return _links.build_networkx_graph(links), tuple(map(str, links.names))
 
 

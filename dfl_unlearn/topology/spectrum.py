@@ -36,7 +36,7 @@ def slem(weights: csr_array | NDArray[np.float64]) -> float:
     if n == 1:
         return 0.0
     if is_symmetric(matrix):
-        return min(1.0, max(map(abs, extreme_eigenvalues(matrix))))
+        return min(1.0, max(map(abs, second_and_last_eigenvalues(matrix))))
     if n <= DENSE_LIMIT:
         values = np.linalg.eigvals(matrix.toarray())
     else:
@@ -57,7 +57,7 @@ def is_symmetric(weights: csr_array) -> bool:
     return bool(abs(weights - weights.T).max() <= 1e-12)
 
 
-def is_normal(weights: csr_array) -> bool:
+def is_normal_matrix(weights: csr_array) -> bool:
     """Return whether W commutes with its transpose up to rounding (e.g. circulant)."""
     return bool(abs(weights @ weights.T - weights.T @ weights).max() <= 1e-12)
 
@@ -100,7 +100,7 @@ def mixing_rounds_from_powers(deviation: NDArray[np.float64], tolerance: float) 
     return t + 1
 
 
-def extreme_eigenvalues(matrix: csr_array) -> tuple[float, float]:
+def second_and_last_eigenvalues(matrix: csr_array) -> tuple[float, float]:
     """Return the second largest and the smallest eigenvalue of W, in this order.
 
     W is symmetric and stochastic, with at least two rows.

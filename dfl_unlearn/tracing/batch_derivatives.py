@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import grad, vmap
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel, LinearLayer
@@ -74,7 +74,7 @@ class BatchLoss:
         """
         k, slots = index.shape
         rows = torch.from_numpy(index.reshape(-1))
-        x = as_features(self._store.inputs[rows], torch.float64)
+        x = as_float_inputs(self._store.inputs[rows], torch.float64)
         x = x.reshape(k, slots, *x.shape[1:])
         y = self._store.labels[rows].reshape(k, slots)
         if y.is_floating_point():

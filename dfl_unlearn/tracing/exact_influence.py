@@ -44,21 +44,24 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.failures.round_faults import TrainingFaults
-from dfl_unlearn.engine.record.round_weights import Mixing, RoundWeights
-from dfl_unlearn.engine.rounds.least_squares import is_closed_form
+from dfl_unlearn.engine.record.effective_mixing_matrices import Mixing, RoundWeights
+from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     deviations_from_dsgd,
-    theory_violation,
+    why_dsgd_theory_fails,
 )
-from dfl_unlearn.engine.trainers.interface import mixing_schedule, optional_method
+from dfl_unlearn.engine.trainers.interface import (
+    optional_method,
+    trainer_mixing_topologies,
+)
 from dfl_unlearn.engine.trainers.push_sum import PushSum
-from dfl_unlearn.engine.training.memory_estimate import influence_memory
+from dfl_unlearn.engine.training.memory_estimate import influence_trace_memory
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingRecordError,
@@ -147,9 +150,9 @@ def track_influence(
         check_differentiable(run)
     replay = Replay(run)
     kept = -(-replay.rounds // every) if vectors else 0
-    influence_memory(run, kept=kept).check()
+    influence_trace_memory(run, kept=kept).check()
     with limited_threads(run.config.threads):
-        follow = _exact_trace if mode == "exact" else leave_out_trace
+        follow = _exact_trace if mode == "exact" else leave_out_distance_trace
         return follow(replay, chosen, every, vectors)
 
 
@@ -216,7 +219,7 @@ def mixing_of(
         UnsupportedRequestError: If peers restarted from local checkpoints, whose
             influence no bound tracks, or the trainer is not of the D-SGD type.
     """
-    why = theory_violation(run, despite=("tracker", "noise", "weights"))
+    why = why_dsgd_theory_fails(run, despite=("tracker", "noise", "weights"))
     if mode == "norm_bound" and why:
         raise UnsupportedRequestError(
             f"mode: must be 'mixing_power' for {why}, got 'norm_bound', which holds "
@@ -225,7 +228,7 @@ def mixing_of(
         )
     draws = run.faults()
     if draws is None:
-        schedule = mixing_schedule(run.config.trainer, run.schedule)
+        schedule = trainer_mixing_topologies(run.config.trainer, run.schedule)
         if schedule is run.topology:
             return None
         works = np.ones(run.topology.n, dtype=np.bool_)
@@ -390,7 +393,7 @@ def who_influenced(
         if isinstance(recursion, Reversible):
             credit = _attribute_by_adjoint(replay, recursion, marks, peer, v)
         else:
-            credit = _attribute_by_replays(replay, peer, v)
+            credit = _attribute_by_forward_replays(replay, peer, v)
     return SourceInfluence(
         peer=peer, direction=v.numpy(), values=credit, functional=functional
     )
@@ -411,7 +414,9 @@ def _attribute_by_adjoint(
     return credit
 
 
-def _attribute_by_replays(replay: Replay, peer: int, v: Tensor) -> NDArray[np.float64]:
+def _attribute_by_forward_replays(
+    replay: Replay, peer: int, v: Tensor
+) -> NDArray[np.float64]:
     """Return every source's value from one forward replay per source."""
     credit = np.zeros(replay.run.data.n)
     for source in replay.run.topology.members.tolist():
@@ -479,7 +484,7 @@ def leave_out(
     return retrain(closed, run.data.without(request), execution=execution)
 
 
-def leave_out_trace(
+def leave_out_distance_trace(
     replay: Replay, chosen: TracedSamples, every: int, vectors: bool
 ) -> InfluenceTrace:
     """Return each model's distance to a training without the traced samples."""

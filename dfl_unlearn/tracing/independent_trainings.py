@@ -20,11 +20,13 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import deterministic_device, device_of, free_gpu_memory
 from dfl_unlearn.engine.failures.round_faults import (
     TrainingFaults,
-    mixing_pattern,
+    mixing_sparsity_matrix,
     replica_shard_faults,
 )
 from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan, iter_batches
@@ -36,10 +38,8 @@ from dfl_unlearn.engine.rounds.shard import (
     split_mixing_matrix,
 )
 from dfl_unlearn.engine.run import TrainedRun, continuation_config
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.engine.trainers.dsgd_assumptions import Gap, theory_violation
+from dfl_unlearn.engine.trainers.dsgd_assumptions import Gap, why_dsgd_theory_fails
 from dfl_unlearn.engine.training.memory_estimate import available_memory
 from dfl_unlearn.errors import NumericalError, ResourceError
 from dfl_unlearn.models.flat import FlatModel
@@ -67,7 +67,7 @@ class Replicas:
     block: int
 
 
-def train_replicas(
+def retrain_replicas_from_scratch(
     run: TrainedRun,
     trees: Sequence[RngTree],
     *,
@@ -152,7 +152,7 @@ def _train_in_blocks(
     config = continuation_config(run)
     block = min(block, len(trees), _max_replicas_in_memory(run, config))
     # Other trainers identify peers by index, which stacking would change.
-    alone = theory_violation(run, despite=_STACKABLE)
+    alone = why_dsgd_theory_fails(run, despite=_STACKABLE)
     block = 1 if alone else block
     found = []
     with limited_threads(config.blas_threads), deterministic_device(device_of(config)):
@@ -194,9 +194,9 @@ def _train_stacked(
     faults = _replica_faults(run, config, schedule, trees, begin, ahead)
     linked: tuple[object, ShardLinks] | None = None
     for t in range(begin, begin + rounds):
-        weights = mixing_pattern(schedule, faults[0] if faults else None, t)
+        weights = mixing_sparsity_matrix(schedule, faults[0] if faults else None, t)
         if linked is None or linked[0] is not weights:
-            linked = (weights, _replicated_links(weights, k))
+            linked = (weights, _disjoint_replica_edges(weights, k))
         if t == begin:
             shard.load(linked[1], start.reshape(n * k, -1), {}, t)
         shard.switch_topology(linked[1])
@@ -213,7 +213,7 @@ def _train_stacked(
     return rows
 
 
-def _replicated_links(weights: sp.csr_array, replicas: int) -> ShardLinks:
+def _disjoint_replica_edges(weights: sp.csr_array, replicas: int) -> ShardLinks:
     """Return the edges of all replicas: R disconnected copies of the topology."""
     copies = sp.kron(weights, sp.eye_array(replicas), format="csr")
     return split_mixing_matrix(sp.csr_array(copies), [np.arange(copies.shape[0])])[0]
@@ -306,7 +306,9 @@ class ReplicaWork(LocalWork):
     def _block_of(self, peers: NDArray[np.int64]) -> NDArray[np.int64]:
         return super()._block_of(peers // len(self._trees))
 
-    def _noise(self, peers: NDArray[np.int64], t: int, size: int) -> Tensor:
+    def _standard_normal_noise(
+        self, peers: NDArray[np.int64], t: int, size: int
+    ) -> Tensor:
         """Return every replica's noise for the rows of one block, ``(k, size)``."""
         replicas, per_block = len(self._trees), self.config.block_peers
         block = int(peers[0]) // replicas // per_block

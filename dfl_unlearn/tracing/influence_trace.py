@@ -35,9 +35,13 @@ from scipy.sparse.csgraph import shortest_path
 from scipy.sparse.linalg import spsolve
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import DENSE_PEERS, check_limit
 from dfl_unlearn._core.peer_names import format_peer
-from dfl_unlearn.engine.record.round_weights import DelayedMixer, Mixing, RoundWeights
+from dfl_unlearn._core.run_size_limits import DENSE_PEERS, check_limit
+from dfl_unlearn.engine.record.effective_mixing_matrices import (
+    DelayedMixer,
+    Mixing,
+    RoundWeights,
+)
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -46,7 +50,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
-from dfl_unlearn.tracing.reach import Reach
+from dfl_unlearn.tracing.reach_time_summary import Reach
 
 InfluenceMode = Literal["exact", "norm_bound", "mixing_power", "leave_out"]
 Form = Literal["atc", "cta"]
@@ -221,7 +225,7 @@ def influence_trace(
         )
     norms = np.zeros((record.rounds, topology.n))
     grows = np.zeros(topology.n, dtype=bool)
-    bounds = _propagate_bounds(
+    bounds = _propagate_norm_bounds(
         record, topology, [source], gradient_norms[:, None], mixing, grows
     )
     for t, s in enumerate(bounds):
@@ -264,12 +268,12 @@ def influence_bounds(record: TrainingRecord, topology: Topology) -> NDArray[np.f
         sources = list(range(first, min(first + _SOURCES, topology.n)))
         norms = record.gradient_norms[:, sources]
         grows = np.zeros(topology.n, dtype=bool)
-        for s in _propagate_bounds(record, topology, sources, norms, None, grows):
+        for s in _propagate_norm_bounds(record, topology, sources, norms, None, grows):
             found[:, sources] = s
     return found
 
 
-def _propagate_bounds(
+def _propagate_norm_bounds(
     record: TrainingRecord,
     topology: Topology,
     sources: Sequence[int],

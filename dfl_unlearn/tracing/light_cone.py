@@ -12,13 +12,13 @@ from numpy.typing import NDArray
 
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.push_sum_mass import push_sum_matrices
-from dfl_unlearn.engine.rounds.least_squares import is_closed_form
+from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
-from dfl_unlearn.engine.trainers.dsgd_assumptions import Gap, theory_violation
-from dfl_unlearn.engine.trainers.interface import mixing_schedule
+from dfl_unlearn.engine.trainers.dsgd_assumptions import Gap, why_dsgd_theory_fails
+from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.engine.trainers.push_sum import FLOOR
-from dfl_unlearn.tracing.event_reach import update_weights_of_sources
+from dfl_unlearn.tracing.influence_through_merges import mixing_weights_of_sources
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 _MOST_SHARES = 2**24  # maximum held in memory at once
@@ -34,12 +34,12 @@ _ALONG_W: tuple[Gap, ...] = (
 )
 
 
-def one_hop_a_round(config: SimulationConfig) -> bool:
+def at_most_one_hop_per_round(config: SimulationConfig) -> bool:
     """Return whether data travel at most one edge of the run's topology per round."""
     return config.schedule is None and _is_synchronous(config)
 
 
-def light_cone(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.bool_]:
+def light_cone_peer_mask(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.bool_]:
     """Return a mask ``(N,)`` of the peers that the owners' data can have reached.
 
     For D-SGD it follows the delivered messages and treats delayed ones as fresh. Other
@@ -49,15 +49,15 @@ def light_cone(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.bool_]:
     reached = np.zeros(run.topology.n, dtype=np.bool_)
     own = np.isin(np.arange(run.topology.n), owners)
     if isinstance(run.config.trainer, EventTrainer):
-        reached |= update_weights_of_sources(run.setup, owners, run.state.round).any(
+        reached |= mixing_weights_of_sources(run.setup, owners, run.state.round).any(
             axis=(0, 2)
         )
         return reached
     if not _is_synchronous(run.config):
         return ~reached
-    plain = not theory_violation(run, despite=("noise", "updates", "weights"))
-    draws = None if theory_violation(run, despite=_ALONG_W) else run.faults()
-    networks = mixing_schedule(run.config.trainer, run.schedule)
+    plain = not why_dsgd_theory_fails(run, despite=("noise", "updates", "weights"))
+    draws = None if why_dsgd_theory_fails(run, despite=_ALONG_W) else run.faults()
+    networks = trainer_mixing_topologies(run.config.trainer, run.schedule)
     later = (
         plain and run.config.trainer.form == "cta"
     )  # a local step is sent in the next round
@@ -82,7 +82,7 @@ def event_mixing_traces(
     together = max(1, _MOST_SHARES // (rounds * n))
     for first in range(0, len(sources), together):
         some = sources[first : first + together]
-        found = update_weights_of_sources(run.setup, some, rounds)
+        found = mixing_weights_of_sources(run.setup, some, rounds)
         for k, source in enumerate(some):
             yield InfluenceTrace(
                 source=source,

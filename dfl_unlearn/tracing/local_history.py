@@ -10,11 +10,11 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.engine.kernels.batch_sampling import BatchPlan
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_violation
+from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.engine.training.loop import initial_params
 
 
-def peer_history(
+def peer_training_history(
     run: TrainedRun, peer: int, gone: NDArray[np.bool_] | None = None
 ) -> LocalHistory | None:
     """Return one peer's training history, or None if it was trained elsewhere.
@@ -52,8 +52,10 @@ def peer_history(
         rows: NDArray[np.int64] = batch.index[0][batch.weights[0] > 0] - start
         return rows
 
-    constants = known_constants(run, peer, gone)
-    other = theory_violation(run, despite=("tracker", "noise", "weights", "averaging"))
+    constants = known_objective_constants(run, peer, gone)
+    other = why_dsgd_theory_fails(
+        run, despite=("tracker", "noise", "weights", "averaging")
+    )
     return LocalHistory(
         optimizer=local.optimizer,
         uncovered=other,
@@ -81,7 +83,7 @@ def peer_history(
     )
 
 
-def known_constants(
+def known_objective_constants(
     run: TrainedRun, peer: int, gone: NDArray[np.bool_] | None = None
 ) -> dict[str, Assumption]:
     """Return the known constants of a peer's local objective.
@@ -121,7 +123,7 @@ def known_constants(
         found["gradient_bound"] = known["gradient_bound"]
     if not public:
         found = {
-            name: _mark_data_dependent(constant, kept=longest <= radius)
+            name: _mark_assumed_if_from_data(constant, kept=longest <= radius)
             for name, constant in found.items()
         }
     if "smoothness" in known:  # the steps follow the gradient of a convex loss
@@ -134,7 +136,7 @@ def known_constants(
     return found
 
 
-def _mark_data_dependent(constant: Assumption, *, kept: bool) -> Assumption:
+def _mark_assumed_if_from_data(constant: Assumption, *, kept: bool) -> Assumption:
     """Mark a constant as assumed if it uses the largest norm in the retain set."""
     if constant.source == "clipped":
         return constant

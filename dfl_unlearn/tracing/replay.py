@@ -13,12 +13,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.backend import make_local_backend
 from dfl_unlearn.engine.failures.round_faults import TrainingFaults
 from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.run import TrainedRun, continuation_config
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import (

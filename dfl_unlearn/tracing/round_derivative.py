@@ -151,7 +151,7 @@ class LocalDerivative:
             rise = scale * (found.product + found.chosen) + decay * moved[:k]
             dv[:k] = torch.where(rate > 0, keep * dv[:k] + rise, dv[:k])
             moved[:k] -= rate * dv[:k]
-            _take_step(step, found.gradient, x, v, self._momentum)
+            _take_primal_step(step, found.gradient, x, v, self._momentum)
         if gains is not None and begun is not None:
             for now, start in zip((x, moved), begun, strict=True):
                 now.copy_(start.lerp(now, gains[steps[0].peers]))
@@ -201,7 +201,7 @@ class LocalDerivative:
         for step, following in pairwise(steps):
             k = len(step.peers)
             found = self._derivatives_at(step, x[:k], torch.zeros_like(x[:k]))
-            _take_step(step, found.gradient, x, v, self._momentum)
+            _take_primal_step(step, found.gradient, x, v, self._momentum)
             points.append(x[: len(following.peers)].clone())
         return points
 
@@ -402,7 +402,7 @@ def _step_coefficients(
     return scale, decay, rate, momentum
 
 
-def _take_step(
+def _take_primal_step(
     step: LocalStep, gradient: Tensor, x: Tensor, v: Tensor, momentum: float
 ) -> None:
     """Take the primal step, in place."""

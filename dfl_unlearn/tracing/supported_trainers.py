@@ -10,15 +10,15 @@ from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     Gap,
     deviations_from_dsgd,
-    theory_violation,
+    why_dsgd_theory_fails,
 )
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.engine.trainers.push_sum import PushSum
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.tracing.asynchronous import EventRound
-from dfl_unlearn.tracing.choco_sgd import RandomKRound
+from dfl_unlearn.tracing.async_round_derivative import EventRound
+from dfl_unlearn.tracing.choco_sgd_derivative import RandomKRound
 from dfl_unlearn.tracing.influence_trace import InfluenceMode
-from dfl_unlearn.tracing.push_sum import PushSumRound
+from dfl_unlearn.tracing.push_sum_derivative import PushSumRound
 from dfl_unlearn.tracing.replay import Replay, TracedSamples
 from dfl_unlearn.tracing.round_derivative import (
     DSgdRound,
@@ -50,7 +50,7 @@ def round_derivative_of(trainer: object) -> Derivative | None:
     return DERIVATIVES.get(type(trainer)) if getattr(trainer, "linear", True) else None
 
 
-def influence_modes(config: SimulationConfig) -> list[InfluenceMode]:
+def supported_influence_modes(config: SimulationConfig) -> list[InfluenceMode]:
     """Return the influence modes that a trainer supports, given a suitable model."""
     has: dict[InfluenceMode, bool] = {
         "exact": round_derivative_of(config.trainer) is not None
@@ -79,7 +79,7 @@ def nondifferentiable_reason(run: TrainedRun) -> str:
             f"clip_norm={config.clip_norm:g}: clipped gradients are not "
             "differentiable at the threshold"
         )
-    if why := theory_violation(run, despite=_LINEAR):
+    if why := why_dsgd_theory_fails(run, despite=_LINEAR):
         return why
     if config.local.optimizer != "sgd":
         return f"optimizer={config.local.optimizer!r}: its step sizes are adaptive"
@@ -100,7 +100,9 @@ def nondifferentiable_reason(run: TrainedRun) -> str:
 def check_differentiable(run: TrainedRun) -> None:
     """Raise if the run's training iteration has no known derivative."""
     if reason := nondifferentiable_reason(run):
-        others = [repr(m) for m in influence_modes(run.config) if m != "exact"]
+        others = [
+            repr(m) for m in supported_influence_modes(run.config) if m != "exact"
+        ]
         raise UnsupportedRequestError(
             f"mode: must not be 'exact' for a run trained with {reason}; use "
             f"mode={' or '.join(others)}"

@@ -14,12 +14,12 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.coalesce import coalesce as coalesce_requests
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.merge_requests import coalesce as coalesce_requests
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.personal_state import without_statistics
+from dfl_unlearn.engine.personal_state import without_curvature_statistics
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.memory_estimate import retraining_memory
 from dfl_unlearn.engine.training.protocol_timer import read_work_clock
 from dfl_unlearn.errors import (
@@ -29,14 +29,14 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
 )
 from dfl_unlearn.simulation.training_cache.retrained_references import (
+    allowing_cached_references,
     retrain_cached,
-    reusing_references,
 )
 from dfl_unlearn.unlearning.arguments import (
     ambiguous_peer_warnings,
-    checked_run,
-    protocol_from,
-    requests_from,
+    as_protocol_instance,
+    as_request_list,
+    require_trained_run,
 )
 from dfl_unlearn.unlearning.attempt_identity import (
     identify_attempt,
@@ -48,7 +48,7 @@ from dfl_unlearn.unlearning.checks import (
     check_custom_averaging,
     check_messages_guarded,
     check_request_kind,
-    message_guard,
+    pre_release_message_guard,
 )
 from dfl_unlearn.unlearning.contracts import (
     Outcome,
@@ -59,16 +59,20 @@ from dfl_unlearn.unlearning.contracts import (
 from dfl_unlearn.unlearning.cost import add_communication_cost
 from dfl_unlearn.unlearning.empty_request import empty_request_outcome
 from dfl_unlearn.unlearning.request_limits import Screening, add_screening_advice
-from dfl_unlearn.unlearning.requests.departure import (
+from dfl_unlearn.unlearning.requests.optimizer_state_reset import (
+    drop_stale_optimizer_state,
+)
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    without_departed_peer_data,
+)
+from dfl_unlearn.unlearning.requests.requester_departure import (
     check_reference_peers,
     drop_departed_peers,
     without_departing_peer,
 )
-from dfl_unlearn.unlearning.requests.optimizer_state import drop_stale_optimizer_state
-from dfl_unlearn.unlearning.requests.participants_under_churn import (
-    without_departed_peers,
+from dfl_unlearn.unlearning.requests.residual_influence import (
+    mark_still_influenced_peers,
 )
-from dfl_unlearn.unlearning.requests.residual_influence import mark_pending_peers
 
 if TYPE_CHECKING:
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -142,8 +146,8 @@ def unlearn(
         >>> unlearn(run, request, "newton-fisher").certificate.status
         'certified'
     """
-    run = checked_run(run, request)
-    protocol, asked = protocol_from(protocol), requests_from(request)
+    run = require_trained_run(run, request)
+    protocol, asked = as_protocol_instance(protocol), as_request_list(request)
     validate.of_type(bool, coalesce=coalesce, keep_checkpoints=keep_checkpoints)
     if screening is not None:
         validate.of_type(Screening, screening=screening)
@@ -234,7 +238,10 @@ class _UnlearningAttempt:
 
     def execute(self, path: str | Path | None) -> Outcome:
         """Return the outcome, stored in the run folder ``path`` if there is one."""
-        with self._reserve_request_id(path) as folder, reusing_references():
+        with (
+            self._assign_id_and_lock_folder(path) as folder,
+            allowing_cached_references(),
+        ):
             if folder is None or self.run.keyed:
                 self.identity = identify_attempt(self.run, self.request, self.protocol)
             try:
@@ -249,7 +256,7 @@ class _UnlearningAttempt:
                 raise
 
     @contextmanager
-    def _reserve_request_id(
+    def _assign_id_and_lock_folder(
         self, path: str | Path | None
     ) -> Iterator["RunFolder | None"]:
         """Give the request an id, and hold the run folder's lock if there is one."""
@@ -302,11 +309,11 @@ class _UnlearningAttempt:
     def run_protocol(self, ledger: PrivacyLedger) -> Outcome:
         """Run and time the protocol on a guarded copy of the run; check its result."""
         protocol, name = self.protocol, unlearners.name_of(self.protocol)
-        guard = message_guard(ledger, self.request, protocol)
+        guard = pre_release_message_guard(ledger, self.request, protocol)
         run = self.run.replaced(ledger=ledger, guard=guard)
         if "curvature" not in getattr(protocol, "needs", ()):
             # They contain the forget set, and this protocol would not reduce them.
-            run = replace(run, personal=without_statistics(run.personal))
+            run = replace(run, personal=without_curvature_statistics(run.personal))
         began = read_work_clock()
         with limited_threads(run.config.threads):
             outcome = protocol.unlearn(run, self.request, self.run.rng)
@@ -326,11 +333,11 @@ class _UnlearningAttempt:
     def add_cost_and_peer_status(self, outcome: Outcome) -> Outcome:
         """Add pending and departed peers, communication cost and common notes."""
         run, request = self.run, self.request
-        outcome = drop_departed_peers(mark_pending_peers(outcome))
+        outcome = drop_departed_peers(mark_still_influenced_peers(outcome))
         cost = add_communication_cost(
             outcome.cost, outcome.messages, run, request.requester
         )
-        certificate = _add_common_notes(outcome.certificate, run, request)
+        certificate = _add_common_certificate_notes(outcome.certificate, run, request)
         return replace(outcome, certificate=certificate, cost=cost)
 
     def screen(self, outcome: Outcome) -> Outcome:
@@ -351,7 +358,7 @@ class _UnlearningAttempt:
         left = np.zeros(self.run.topology.n, dtype=np.bool_)
         if outcome.progress is not None:
             left[list(outcome.progress.left_before("computed"))] = True
-        retained = without_departed_peers(self.run, left).data.without(self.request)
+        retained = without_departed_peer_data(self.run, left).data.without(self.request)
         retrained = retrain_cached(
             without_departing_peer(self.run, self.request), retained
         )
@@ -399,7 +406,7 @@ def carried_out_again(
     return attempt.add_cost_and_peer_status(attempt.run_protocol(ledger))
 
 
-def _add_common_notes(
+def _add_common_certificate_notes(
     certificate: Certificate | None, run: TrainedRun, request: ForgetRequest
 ) -> Certificate | None:
     """Add the protocol-independent notes to a certificate."""

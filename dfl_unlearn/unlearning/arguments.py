@@ -13,7 +13,7 @@ from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, unlearners
 
 
-def checked_run(run: object, request: object) -> TrainedRun:
+def require_trained_run(run: object, request: object) -> TrainedRun:
     """Return ``run`` if it is a ``TrainedRun``; otherwise raise with a hint."""
     if isinstance(run, TrainedRun):
         return run
@@ -25,7 +25,7 @@ def checked_run(run: object, request: object) -> TrainedRun:
     raise InvalidTypeError(_type_error_message("run", "a TrainedRun", run, why))
 
 
-def requests_from(request: object) -> list[ForgetRequest]:
+def as_request_list(request: object) -> list[ForgetRequest]:
     """Return one or several requests as a list; raise with a hint for other input."""
     if isinstance(request, ForgetRequest):
         return [request]
@@ -61,7 +61,7 @@ def ambiguous_peer_warnings(
     return tuple(filter(None, (ambiguous_peer_note(peer, labels) for peer in given)))
 
 
-def protocol_from(protocol: object) -> UnlearningProtocol:
+def as_protocol_instance(protocol: object) -> UnlearningProtocol:
     """Return the protocol, built with defaults if a name or a class was passed."""
     if isinstance(protocol, str):
         return unlearners.build(protocol)

@@ -58,7 +58,7 @@ def identify_attempt(
             for past in run.carried_out
             for owner in past.rows
         )
-        if _uses_secret_state(run, protocol)
+        if _may_use_unreleased_state(run, protocol)
         else (),
     )
 
@@ -83,11 +83,11 @@ def _public_provenance(run: TrainedRun) -> list[Any]:
         run.state.round,
         [(past.request_id, past.round, past.attempt) for past in run.carried_out],
         run.ledger.head,
-        *_input_transforms(run),
+        *_describe_input_transforms(run),
     ]
 
 
-def _input_transforms(run: TrainedRun) -> list[Any]:
+def _describe_input_transforms(run: TrainedRun) -> list[Any]:
     """Describe the fixed input transformations: features and linearization."""
     data, model, found = run.data, run.model, list[Any]()
     if options := (data.recipe or {}).get("features"):
@@ -99,7 +99,7 @@ def _input_transforms(run: TrainedRun) -> list[Any]:
     return found
 
 
-def _uses_secret_state(run: TrainedRun, protocol: UnlearningProtocol) -> bool:
+def _may_use_unreleased_state(run: TrainedRun, protocol: UnlearningProtocol) -> bool:
     """Return whether an attempt may start from state that was never released."""
     policy = getattr(protocol, "state_policy", "secret_state")
     return (

@@ -21,16 +21,19 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.compatibility import check_trained_with_dp, check_training
+from dfl_unlearn.unlearning.compatibility import (
+    check_trained_with_dp,
+    check_training_supported,
+)
 from dfl_unlearn.unlearning.contracts import (
     Outcome,
     UnlearningProtocol,
     label_of,
 )
-from dfl_unlearn.unlearning.requests.departure import without_departing_peer
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_owners_present,
 )
+from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 
 
 def check_before_training(
@@ -45,7 +48,7 @@ def check_before_training(
     """Reject a request and protocol that cannot work, whatever training produces."""
     check_request_kind(request, protocol)
     topology_after_request(topology, config, request)
-    check_training(config, protocol, name)
+    check_training_supported(config, protocol, name)
     check_network = getattr(protocol, "check_network", None)
     if check_network is not None:
         check_network(topology, request)
@@ -60,7 +63,7 @@ def check_attempt(
     """Reject a request and protocol that cannot work on this run, before computing."""
     check_request_kind(request, protocol)
     run.network_after(request)
-    check_training(run.config, protocol, name)
+    check_training_supported(run.config, protocol, name)
     check_trained_with_dp(run.config, protocol, name)
     kept = run.record.plan.parts if run.record is not None else frozenset()
     needs: frozenset[str] = getattr(protocol, "needs", frozenset())
@@ -77,7 +80,7 @@ def check_attempt(
                 "newton-fisher with scope='joint', or retrain"
                 if run.record is None and run.requests
                 else "train with "
-                f"record=RecordPlan.for_protocols({_record_plan_argument(protocol)})"
+                f"record=RecordPlan.for_protocols({_record_plan_argument_text(protocol)})"
             )
         )
     check_owners_present(run, request)
@@ -101,7 +104,7 @@ def check_request_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> 
         )
 
 
-def message_guard(
+def pre_release_message_guard(
     ledger: PrivacyLedger, request: ForgetRequest, protocol: UnlearningProtocol
 ) -> Guard | None:
     """Return a guard that blocks messages before the release, if the scope needs it."""
@@ -183,7 +186,7 @@ def check_custom_averaging(outcome: Outcome, name: str) -> None:
         )
 
 
-def _record_plan_argument(protocol: UnlearningProtocol) -> str:
+def _record_plan_argument_text(protocol: UnlearningProtocol) -> str:
     """Return the source text of the argument for ``RecordPlan.for_protocols``."""
     by_fields = isinstance(getattr(type(protocol), "needs", None), property)
     return "protocol" if by_fields else type(protocol).__name__

@@ -34,7 +34,7 @@ def incompatibility_reasons(config: SimulationConfig) -> dict[str, str]:
     return found
 
 
-def check_training(
+def check_training_supported(
     config: SimulationConfig, protocol: UnlearningProtocol, name: str
 ) -> None:
     """Reject a protocol that does not support a training, naming those that do."""

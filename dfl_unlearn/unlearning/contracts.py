@@ -11,19 +11,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import peer_names, validate
-from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
-from dfl_unlearn._core.key_value import changed_settings, format_settings_line
+from dfl_unlearn._core.key_value_format import (
+    format_settings_line,
+    non_default_settings,
+)
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.evaluation_subset import describe_test_subset
 from dfl_unlearn.data.forget import ForgetRequest, describe_request
+from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
-from dfl_unlearn.engine.run import CarriedOut, TrainedRun, describe_scoring
+from dfl_unlearn.engine.run import CarriedOut, TrainedRun, describe_scored_test_samples
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InsecureNoiseError, RefusedError, UnknownNameError
 from dfl_unlearn.registry import JoinedRegistry, Registry
@@ -285,7 +288,7 @@ class UnlearningProtocol(Protocol):
       release. Required for any guarantee that covers all messages.
     * ``after_any_steps``: the guarantee does not depend on how training took its steps.
     * ``without_requester``: a departing peer does not participate; see
-      ``unlearning.requests.departure``.
+      ``unlearning.requests.requester_departure``.
     * ``label``: the name shown in tables.
 
     It may also define these methods:
@@ -352,7 +355,7 @@ unlearners: Registry[UnlearningProtocol] = _UnlearnerRegistry(
 
 def format_settings(protocol: UnlearningProtocol) -> str:
     """Format a protocol's epsilon and non-default hyperparameters as ``key=value``."""
-    return format_settings_line(changed_settings(protocol, always=("epsilon",)))
+    return format_settings_line(non_default_settings(protocol, always=("epsilon",)))
 
 
 def format_certificate_status(certificate: Certificate | None) -> str:
@@ -429,6 +432,6 @@ def _format_test_metric(outcome: Outcome) -> str:
         known = None if other is None else other.history
         if other is not None and known is not None and len(known.rounds):
             last = known.accuracy[-1, members].mean()
-            part = f" ({how})" if (how := describe_scoring(other)) else ""
+            part = f" ({how})" if (how := describe_scored_test_samples(other)) else ""
             told += [f"{name} {last:.4f}{part}"] if np.isfinite(last) else []
     return ", ".join(told)

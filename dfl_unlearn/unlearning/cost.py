@@ -4,7 +4,7 @@ from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, ClassVar
 
 from dfl_unlearn.engine.messages.simulated_time import (
-    protocol_seconds,
+    simulated_unlearning_seconds,
     unattributed_sample_gradients,
 )
 
@@ -104,7 +104,7 @@ def add_communication_cost(
         payload_bytes=log.nbytes,
         max_edge_bytes=log.max_edge_bytes(),
         computing_peers=None if unknown else int((each > 0).sum()),
-        simulated_seconds=protocol_seconds(
+        simulated_seconds=simulated_unlearning_seconds(
             log,
             run.config.clock.pace(n, run.rng),
             samples=samples,

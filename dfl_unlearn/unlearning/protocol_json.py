@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
-from dfl_unlearn._core.stored_fields import (
+from dfl_unlearn._core.settings_serialization import (
     MEANT,
     implied_legacy_fields,
     settings_to_dicts,

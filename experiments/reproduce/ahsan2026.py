@@ -36,14 +36,14 @@ from settings import choose, folder_of
 from dfl_unlearn import ForgetRequest
 from dfl_unlearn.graph.data import GraphData, apply_request
 from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.evidence.explain import heat_of
+from dfl_unlearn.graph.evidence.gradient_attribution import heat_of
 from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.training import TrainedGraph, fit, train
 from dfl_unlearn.graph.verify import Verifier
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 
 from settings import processes
 
-from dfl_unlearn._core.files.atomic import write_file
-from dfl_unlearn.engine.resources import cores
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn.engine.available_resources import cores
+from dfl_unlearn.engine.blas_threads import limited_threads
 
 FORMAT = 1
 

@@ -48,8 +48,8 @@ from dfl_unlearn import (
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
+from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import TrainedRun

@@ -11,7 +11,7 @@ from dfl_unlearn.accounting.certificate import (
     certify,
     status_from_assumptions,
 )
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.accounting.rdp import rdp_curve_of

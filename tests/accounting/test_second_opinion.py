@@ -9,14 +9,14 @@ from dfl_unlearn.accounting.bounds.prv_crosscheck import second_opinion
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.cli import main
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training.privacy_spending import spend_training_budget
+from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import InvalidArgumentError
 
 
 def charged(rate, noise, *parts):
     ledger = PrivacyLedger()
     for rounds in parts:
-        spend_training_budget(
+        spend_training_privacy_budget(
             ledger, DpGossip(rate=rate, noise_multiplier=noise).private, rounds
         )
     return ledger

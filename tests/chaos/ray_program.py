@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from ray_jobs import ROUGH, After, clean, daemon, kill, on_ray
 
-from dfl_unlearn._core.signals import StoppedError, raise_on_signals
+from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
 from dfl_unlearn.engine.ray.fault_hook import FAULT
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import DflUnlearnError

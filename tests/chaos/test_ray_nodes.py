@@ -18,7 +18,7 @@ from ray_jobs import After, clean, hooked, on_ray
 
 from dfl_unlearn.engine.ray import runtime, worker_pool
 from dfl_unlearn.engine.ray.backend import RayBackend
-from dfl_unlearn.engine.ray.environment import without_api_server
+from dfl_unlearn.engine.ray.env_var_isolation import without_dashboard
 from dfl_unlearn.engine.ray.runtime import check_loopback, ray_session, ray_sockets
 from dfl_unlearn.errors import InsecureRayError
 
@@ -40,7 +40,7 @@ class Machines:
         import ray
         from ray.cluster_utils import Cluster
 
-        with without_api_server(ray):
+        with without_dashboard(ray):
             self.cluster = Cluster(
                 initialize_head=True,
                 head_node_args={
@@ -209,14 +209,12 @@ def test_a_cluster_without_tokens_is_refused(machines, session, monkeypatch):
     import sys
 
     code = (
-        "from ray.cluster_utils import Cluster; import ray, sys\n"
-        "from dfl_unlearn.engine.ray.environment import without_api_server\n"
-        "with without_api_server(ray):\n"
-        "    c = Cluster(initialize_head=True, head_node_args=dict(num_cpus=1, "
-        "include_dashboard=False, object_store_memory=100*2**20))\n"
-        "print('at', c.address, flush=True)\n"
-        "sys.stdin.read()\n"
-        "c.shutdown()\n"
+        "from ray.cluster_utils import Cluster; import ray, sys\nfrom "
+        "dfl_unlearn.engine.ray.env_var_isolation import without_dashboard as "
+        "without_api_server\nwith without_api_server(ray):\n    c = "
+        "Cluster(initialize_head=True, head_node_args=dict(num_cpus=1, "
+        "include_dashboard=False, object_store_memory=100*2**20))\nprint('at', "
+        "c.address, flush=True)\nsys.stdin.read()\nc.shutdown()\n"
     )
     home = tempfile.mkdtemp(prefix="dfl-op-")
     open_cluster = subprocess.Popen(

@@ -27,7 +27,9 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
 from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
 from dfl_unlearn.simulation.simulator import continue_training
-from dfl_unlearn.unlearning.certificates.shared_assumptions import covered_observers
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    observers_without_prior_view,
+)
 from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
@@ -186,7 +188,7 @@ def test_slots_that_a_protocol_hands_on_are_dropped(monkeypatch, same_release):
 @pytest.mark.parametrize("case", [*NOT_PRIVATE, "async-gossip,exchange=push-pull"])
 def test_an_observer_is_covered_only_if_it_holds_nothing(case):
     request, run, other = two_worlds(case, replace(CASES[case], rounds=2))
-    for name in covered_observers(run, run.resolved(request))[:-1]:
+    for name in observers_without_prior_view(run, run.resolved(request))[:-1]:
         peer = int(name.removeprefix("peer:"))
         assert run.state.params[peer].equal(other.state.params[peer])
 

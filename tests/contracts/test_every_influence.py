@@ -28,12 +28,15 @@ from dfl_unlearn.tracing.exact_influence import (
     who_influenced,
 )
 from dfl_unlearn.tracing.influence_trace import influence_trace
-from dfl_unlearn.tracing.light_cone import light_cone, one_hop_a_round
-from dfl_unlearn.tracing.supported_trainers import influence_modes
+from dfl_unlearn.tracing.light_cone import (
+    at_most_one_hop_per_round,
+    light_cone_peer_mask,
+)
+from dfl_unlearn.tracing.supported_trainers import supported_influence_modes
 
 pytestmark = pytest.mark.long
 
-LINEAR = [case for case in CASES if "exact" in influence_modes(CASES[case])]
+LINEAR = [case for case in CASES if "exact" in supported_influence_modes(CASES[case])]
 
 
 def worker(case):
@@ -81,11 +84,11 @@ def test_the_measured_difference_is_that_to_rows_of_weight_0(case):
 def test_no_bit_changes_outside_the_light_cone(case):
     run, other = (weighted(case, weight, rounds=2) for weight in (1, 4))
     source = worker(case)
-    outside = ~light_cone(run, [source])
+    outside = ~light_cone_peer_mask(run, [source])
     assert run.state.params[outside].equal(other.state.params[outside])
     for mode in ("leave_out", "mixing_power"):
         assert not influence(run, source, mode=mode).norms[:, outside].any()
-    if one_hop_a_round(run.config):
+    if at_most_one_hop_per_round(run.config):
         assert outside[run.topology.hops(source) > 2].all()
     assert outside.any() or run.config.schedule is not None
 
@@ -93,7 +96,7 @@ def test_no_bit_changes_outside_the_light_cone(case):
 @every_case
 def test_a_mode_is_served_as_listed_and_says_what_it_is(case):
     run, source = trained(case), worker(case)
-    listed, found = influence_modes(run.config), {}
+    listed, found = supported_influence_modes(run.config), {}
     for mode in ("exact", "norm_bound", "leave_out", "mixing_power"):
         if mode not in listed:
             with pytest.raises(UnsupportedRequestError, match="leave_out"):

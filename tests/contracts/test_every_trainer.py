@@ -27,7 +27,7 @@ from dfl_unlearn._core.crash_test_hook import FAULT
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain
-from dfl_unlearn.tracing.independent_trainings import train_replicas
+from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 pytestmark = pytest.mark.long
@@ -56,7 +56,7 @@ def test_a_killed_run_resumes_to_the_same_bits(case, killed):
 @every_case
 def test_a_replica_is_the_run_of_its_seed(case):
     run = trained(case)
-    same, other = train_replicas(run, [RngTree(0), RngTree(1)]).params
+    same, other = retrain_replicas_from_scratch(run, [RngTree(0), RngTree(1)]).params
     slack = 1e-14 if run.config.private else 0  # private batches are padded
     assert (same - run.state.params).abs().max() <= slack
     assert (other - retrain(run, DATA, seed_offset=1).state.params).abs().max() <= slack

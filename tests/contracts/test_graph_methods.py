@@ -11,7 +11,7 @@ from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.training import train
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.single_model.interface import methods, takes_rows
-from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 
 SMALL = {
     "graph-eraser": {

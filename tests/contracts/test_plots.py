@@ -9,7 +9,7 @@ from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots import draw
 from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 VIEWS = {
     "two peers": lambda: three_outcomes(made_run(n=2)),

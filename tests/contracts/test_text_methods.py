@@ -28,7 +28,7 @@ from dfl_unlearn.language.methods.scope_aware import ScopeAware
 from dfl_unlearn.language.models import peers_of
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
-from dfl_unlearn.unlearning.requests.dilution import dilution_weights
+from dfl_unlearn.unlearning.requests.correction_dilution import dilution_weights
 from dfl_unlearn.unlearning.single_model.interface import methods, takes_texts, uses_of
 
 # Single-image unlearning needs a model that sees; tests/language/multimodal has it.

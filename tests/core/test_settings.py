@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass, field
 
-from dfl_unlearn._core.key_value import (
-    changed_settings,
+from dfl_unlearn._core.key_value_format import (
     distinguishing_settings,
     format_settings_line,
+    non_default_settings,
 )
 
 
@@ -28,18 +28,18 @@ class Outer:
 
 
 def test_defaults_are_left_out_unless_they_are_asked_for():
-    assert changed_settings(Outer()) == {}
-    assert changed_settings(Outer(), always=("epsilon",)) == {"epsilon": 1.0}
-    assert changed_settings(Outer(epsilon=2.0)) == {"epsilon": 2.0}
+    assert non_default_settings(Outer()) == {}
+    assert non_default_settings(Outer(), always=("epsilon",)) == {"epsilon": 1.0}
+    assert non_default_settings(Outer(epsilon=2.0)) == {"epsilon": 2.0}
 
 
 def test_nested_settings_are_compared_with_the_outer_default():
-    assert changed_settings(Outer(inner=Inner())) == {"inner.rate": 0.1}
-    assert changed_settings(Outer(inner=Inner(rate=0.5))) == {}
+    assert non_default_settings(Outer(inner=Inner())) == {"inner.rate": 0.1}
+    assert non_default_settings(Outer(inner=Inner(rate=0.5))) == {}
 
 
 def test_another_class_is_named():
-    found = changed_settings(Outer(inner=Other(steps=5)))
+    found = non_default_settings(Outer(inner=Other(steps=5)))
     assert found == {"inner": "Other", "inner.steps": 5}
 
 

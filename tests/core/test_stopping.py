@@ -11,8 +11,8 @@ import pytest
 from networks import blobs
 
 from dfl_unlearn import resume
-from dfl_unlearn._core import signals
-from dfl_unlearn._core.signals import StoppedError, raise_on_signals
+from dfl_unlearn._core import graceful_shutdown
+from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.simulation.simulator import simulate
@@ -53,7 +53,7 @@ def test_the_round_is_finished_and_kept(tmp_path, signum, code):
 
 
 def test_a_round_that_takes_too_long_is_abandoned(tmp_path, monkeypatch):
-    monkeypatch.setattr(signals, "GRACE_S", 0.02)
+    monkeypatch.setattr(graceful_shutdown, "GRACE_S", 0.02)
     advance = Inline.advance
 
     def endless(self, t):
@@ -95,14 +95,12 @@ def test_a_library_that_makes_another_error_of_it_changes_nothing():
 
 def test_a_second_signal_does_not_wait():
     code = (
-        "import os, signal\n"
-        "from dfl_unlearn._core.signals import raise_on_signals as stopped_by_signals\n"
-        "from dfl_unlearn._core.signals import defer_signals as stops_between_rounds\n"
-        "with stopped_by_signals(), stops_between_rounds():\n"
-        "    os.kill(os.getpid(), signal.SIGINT)\n"
-        "    print('still here', flush=True)\n"
-        "    os.kill(os.getpid(), signal.SIGINT)\n"
-        "    print('never', flush=True)\n"
+        "import os, signal\nfrom dfl_unlearn._core.graceful_shutdown import "
+        "raise_on_signals as stopped_by_signals\nfrom "
+        "dfl_unlearn._core.graceful_shutdown import defer_signals as "
+        "stops_between_rounds\nwith stopped_by_signals(), stops_between_rounds():\n   "
+        " os.kill(os.getpid(), signal.SIGINT)\n    print('still here', flush=True)\n  "
+        "  os.kill(os.getpid(), signal.SIGINT)\n    print('never', flush=True)\n"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert done.returncode == 130
@@ -111,17 +109,13 @@ def test_a_second_signal_does_not_wait():
 
 def test_processes_end_with_a_killed_program():
     code = (
-        "import multiprocessing, os, signal, time\n"
-        "from dfl_unlearn._core.signals import exit_with_parent as end_with_program\n"
-        "def work(ready):\n"
-        "    end_with_program()\n"
-        "    ready.set()\n"
-        "    time.sleep(600)\n"
-        "context = multiprocessing.get_context('fork')\n"
-        "ready = context.Event()\n"
-        "context.Process(target=work, args=(ready,)).start()\n"
-        "ready.wait()\n"
-        "os.kill(os.getpid(), signal.SIGKILL)\n"
+        "import multiprocessing, os, signal, time\nfrom "
+        "dfl_unlearn._core.graceful_shutdown import exit_with_parent as "
+        "end_with_program\ndef work(ready):\n    end_with_program()\n    "
+        "ready.set()\n    time.sleep(600)\ncontext = "
+        "multiprocessing.get_context('fork')\nready = "
+        "context.Event()\ncontext.Process(target=work, "
+        "args=(ready,)).start()\nready.wait()\nos.kill(os.getpid(), signal.SIGKILL)\n"
     )
     # Its output is open until both have ended.
     done = subprocess.run(

@@ -6,8 +6,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfl_unlearn.data.coalesce import coalesce
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.merge_requests import coalesce
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import (
     InvalidArgumentError,

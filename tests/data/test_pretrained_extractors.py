@@ -10,7 +10,11 @@ from torch.nn.functional import interpolate, normalize
 
 from dfl_unlearn import PeerData, load_run, simulate
 from dfl_unlearn.accounting.certificate import status_from_assumptions
-from dfl_unlearn.data.extractors import hub, pretrained, provenance
+from dfl_unlearn.data.extractors import (
+    hub_model_lookup,
+    pretrained,
+    pretraining_assumptions,
+)
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.errors import DataError, InputFileError, MissingDataError
@@ -136,8 +140,14 @@ def test_texts_are_pooled_as_the_encoder_says(transformers, bert):
 
 
 def test_only_rows_younger_than_known_weights_are_certified(bert, monkeypatch):
-    known = provenance.KnownWeights(name="tiny", year=2023, trained_on="three letters")
-    monkeypatch.setitem(provenance.PUBLISHED, hub.model_digests(bert)[0], known)
+    known = pretraining_assumptions.KnownWeights(
+        name="tiny", year=2023, trained_on="three letters"
+    )
+    monkeypatch.setitem(
+        pretraining_assumptions.PUBLISHED,
+        hub_model_lookup.model_digests(bert)[0],
+        known,
+    )
 
     def claim(first, saw="older_data"):
         data = messages().dated(["2025-05-05"] * 3 + [first])
@@ -181,10 +191,15 @@ def test_without_the_hub_the_message_says_how_to_bring_a_folder(monkeypatch):
         DATA.with_features("dinov2-small")
 
 
-@pytest.mark.parametrize("known", provenance.PUBLISHED.values(), ids=lambda k: k.name)
+@pytest.mark.parametrize(
+    "known", pretraining_assumptions.PUBLISHED.values(), ids=lambda k: k.name
+)
 def test_weights_on_record_are_those_of_the_hub(known):
     try:
-        folder, _ = hub.locate_model(FeatureOptions(use=known.name))
+        folder, _ = hub_model_lookup.locate_model(FeatureOptions(use=known.name))
     except MissingDataError:
         pytest.skip(f"needs a copy of {known.name} from the model hub")
-    assert provenance.PUBLISHED[hub.model_digests(folder)[0]] == known
+    assert (
+        pretraining_assumptions.PUBLISHED[hub_model_lookup.model_digests(folder)[0]]
+        == known
+    )

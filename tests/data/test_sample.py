@@ -6,7 +6,10 @@ import pytest
 import torch
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.evaluation_subset import num_test_samples_used, subsample_test_set
+from dfl_unlearn.data.subsampled_test_set import (
+    num_test_samples_used,
+    subsample_test_set,
+)
 
 
 def batch(rows):

@@ -11,18 +11,21 @@ from torch import nn
 
 from dfl_unlearn import PeerData, evaluate, load_run, simulate, unlearn
 from dfl_unlearn.accounting.certificate import status_from_assumptions
+from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.extractors.cache import features_folder
-from dfl_unlearn.data.formats.texts import pack_texts, unpack_texts
+from dfl_unlearn.data.formats.document_bytes_and_dates import (
+    padded_bytes_to_texts,
+    texts_to_padded_bytes,
+)
 from dfl_unlearn.data.frozen_features import frozen_features, random_features
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import DataError, DflUnlearnError
 from dfl_unlearn.experiment import (
     build_topology_data_model,
     experiment_from_dict,
-    to_config,
+    experiment_to_dict,
 )
 
 DIGITS = PeerData.load("digits", peers=4)
@@ -209,7 +212,10 @@ def test_what_cannot_work_is_refused(extractor, options, message):
 
 def test_texts_stay_as_they_are_and_are_not_trained_on():
     texts = ["", "ÿ\0", "日本語 🙂", "a" + "é" * 5000]
-    assert unpack_texts(pack_texts(texts)) == [*texts[:3], "a" + "é" * 4095]
+    assert padded_bytes_to_texts(texts_to_padded_bytes(texts)) == [
+        *texts[:3],
+        "a" + "é" * 4095,
+    ]
     with pytest.raises(DflUnlearnError, match="got texts; encode them first"):
         simulate(
             "ring", PeerData.from_table(TABLE, "topic", peers=3, text="says"), "head"
@@ -249,7 +255,7 @@ def test_a_head_learns_a_backdoor_and_forgets_it_with_a_certificate(tmp_path):
 def test_a_file_gives_the_features_of_the_call():
     table = {"data": {"features": {"use": "random", "width": 16, "whiten": 4}}}
     experiment = experiment_from_dict({**table, "model": {"use": "head"}})
-    assert experiment_from_dict(to_config(experiment)) == experiment
+    assert experiment_from_dict(experiment_to_dict(experiment)) == experiment
     same = PeerData.load("digits", peers=8).with_features("random", width=16, whiten=4)
     assert build_topology_data_model(experiment)[1].fingerprint() == same.fingerprint()
     assert experiment.training == converging(same, "head")

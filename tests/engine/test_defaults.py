@@ -14,8 +14,8 @@ from dfl_unlearn.engine import callbacks
 from dfl_unlearn.engine.training.convergence_warnings import convergence_warning
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import ConfigError, InvalidArgumentError
-from dfl_unlearn.experiment import experiment_from_dict, to_config
-from dfl_unlearn.experiment.comparison import compare
+from dfl_unlearn.experiment import experiment_from_dict, experiment_to_dict
+from dfl_unlearn.experiment.compare_protocols import compare
 
 DIGITS = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
 
@@ -80,7 +80,7 @@ def test_rounds_beside_a_config_are_refused():
 def test_a_file_asks_for_the_same_training_and_its_own_keys_win():
     experiment = experiment_from_dict({"seed": 2, "training": {"converge": True}})
     assert experiment.training == converging(DIGITS, "logistic", seed=2)
-    assert experiment_from_dict(to_config(experiment)) == experiment
+    assert experiment_from_dict(experiment_to_dict(experiment)) == experiment
     own = {"converge": True, "rounds": 50, "local": {"optimizer": "adam", "epochs": 1}}
     config = experiment_from_dict({"model": {"use": "mlp"}, "training": own}).training
     assert (config.local.optimizer, config.local.lr_steps[0]) == ("adam", (20, 0.5))

@@ -12,15 +12,15 @@ from torch import nn
 
 from dfl_unlearn import PeerData, SimulationConfig, resume, simulate
 from dfl_unlearn.engine import device
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps
 from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds import gpu_rounds, inline_backend, local_training
-from dfl_unlearn.engine.setup import EngineSetup
+from dfl_unlearn.engine.rounds import gpu_backend, inline_backend, local_training
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
-from dfl_unlearn.engine.training.memory_estimate import training_memory
+from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     ResourceError,
@@ -32,7 +32,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.schedules import schedules
-from dfl_unlearn.tracing.independent_trainings import train_replicas
+from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 
 TRAININGS = {
     "epochs": {"local": LocalSteps(epochs=1)},
@@ -128,7 +128,7 @@ UNWAITED = TRAININGS | {
 
 def watched(monkeypatch, data, rounds, **settings):
     """Return the GPU after a run whose state is read at its end only."""
-    monkeypatch.setattr(gpu_rounds, "STRETCH_SECONDS", np.inf)
+    monkeypatch.setattr(gpu_backend, "STRETCH_SECONDS", np.inf)
     record = RecordPlan(parts=frozenset({"gradient_norms"}))
     config = SimulationConfig(
         rounds=rounds, device="cuda", evaluate_every=0, record=record, **settings
@@ -169,7 +169,7 @@ def test_training_ahead_changes_nothing_that_is_told_or_kept(monkeypatch, data):
     config = SimulationConfig(rounds=9, evaluate_every=6, device="cuda", record=record)
     found = []
     for seconds in (0, np.inf):
-        monkeypatch.setattr(gpu_rounds, "STRETCH_SECONDS", seconds)
+        monkeypatch.setattr(gpu_backend, "STRETCH_SECONDS", seconds)
         told = []
         hooks = [SimpleNamespace(on_round=told.append)]
         with StandIn().as_gpu(monkeypatch):
@@ -283,10 +283,10 @@ def test_replicas_train_on_the_gpu(monkeypatch, data, steps):
     trees = [RngTree(seed) for seed in range(3)]
     config = SimulationConfig(rounds=3, block_peers=5, **steps)
     run = simulate("ring", data, "mlp", config)
-    expected = train_replicas(run, trees).params
+    expected = retrain_replicas_from_scratch(run, trees).params
     with StandIn().as_gpu(monkeypatch) as gpu:
         there = run.replaced(config=replace(config, device="cuda"))
-        found = train_replicas(there, trees).params
+        found = retrain_replicas_from_scratch(there, trees).params
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
     assert not gpu.rounded
 
@@ -357,7 +357,7 @@ def test_the_estimate_covers_what_the_gpu_holds(monkeypatch, data, training, ker
     model = models.build("mlp", input_shape=(1, 8, 8), num_classes=10, hidden=(512,))
     with StandIn().as_gpu(monkeypatch) as gpu:
         simulate("ring", data, model, config)
-        (there,) = training_memory(data, model, config, ExecutionConfig()).beside
+        (there,) = peak_training_memory(data, model, config, ExecutionConfig()).beside
     assert 0.9 * gpu.peak < there.bytes_to_allocate < 2 * gpu.peak
     assert gpu.held == 0
 
@@ -379,7 +379,7 @@ def test_settings_that_a_gpu_cannot_use_are_refused(data):
     with pytest.raises(InvalidArgumentError, match=r"device: must be 'cpu' with faul"):
         device.check_device(failing, ExecutionConfig())
     with pytest.raises(InvalidArgumentError, match=r"kernel: .* got 'compiled'"):
-        local_training.resolve_kernel(
+        local_training.requested_or_default_kernel(
             models.build("mlp", input_shape=(64,), num_classes=10),
             replace(config, kernel="compiled"),
         )

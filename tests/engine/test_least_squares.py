@@ -27,7 +27,7 @@ from dfl_unlearn.errors import (
     MissingDataError,
 )
 from dfl_unlearn.experiment import experiment_from_dict, run_experiment
-from dfl_unlearn.tracing.light_cone import light_cone
+from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
 
 N, WIDTH = 6, 5
 
@@ -81,7 +81,7 @@ def test_training_sends_one_sum_up_and_down_a_tree():
 @pytest.mark.parametrize("mode", ["leave_out", "mixing_power"])
 def test_a_peers_influence_reaches_everybody_at_once(mode):
     run = simulate("ring", samples(4), "ridge-head")
-    assert light_cone(run, [0]).all()
+    assert light_cone_peer_mask(run, [0]).all()
     (norms,) = influence(run, 0, mode=mode).norms
     assert norms.min() == norms.max() > 0
 

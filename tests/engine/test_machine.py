@@ -5,22 +5,22 @@ from types import SimpleNamespace
 
 import pytest
 
-from dfl_unlearn.engine import resources
+from dfl_unlearn.engine import available_resources
 
-BATCH = [name for names in resources._BATCH_CORES for name in names]
+BATCH = [name for names in available_resources._BATCH_CORES for name in names]
 GB = 10**9
 
 
 @pytest.fixture
 def host(tmp_path, monkeypatch):
     """Eight cores and 16 GB, without limits; returns what writes a control group."""
-    monkeypatch.setattr(resources, "_GROUPS", tmp_path / "groups")
-    monkeypatch.setattr(resources, "_MEMBERSHIP", tmp_path / "membership")
+    monkeypatch.setattr(available_resources, "_GROUPS", tmp_path / "groups")
+    monkeypatch.setattr(available_resources, "_MEMBERSHIP", tmp_path / "membership")
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)), raising=False)
     monkeypatch.setattr(
         "psutil.virtual_memory", lambda: SimpleNamespace(available=16 * GB)
     )
-    monkeypatch.setattr(resources, "_address_space_limit", lambda: None)
+    monkeypatch.setattr(available_resources, "_address_space_limit", lambda: None)
     for name in (*BATCH, "SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU"):
         monkeypatch.delenv(name, raising=False)
 
@@ -35,8 +35,8 @@ def host(tmp_path, monkeypatch):
 
 
 def test_without_limits_the_machine_counts(host):
-    assert resources.cores() == 8
-    assert resources.available_memory() == 16 * GB
+    assert available_resources.cores() == 8
+    assert available_resources.available_memory() == 16 * GB
 
 
 @pytest.mark.parametrize(
@@ -45,13 +45,13 @@ def test_without_limits_the_machine_counts(host):
 )
 def test_a_container_limits_the_cores(host, quota, cores):
     host("", cpu__max=quota)
-    assert resources.cores() == cores
+    assert available_resources.cores() == cores
 
 
 @pytest.mark.parametrize(("quota", "cores"), [("300000", 3), ("-1", 8)])
 def test_a_container_of_the_first_version_limits_the_cores(host, quota, cores):
     host("cpu", cpu__cfs_quota_us=quota, cpu__cfs_period_us=100000)
-    assert resources.cores() == cores
+    assert available_resources.cores() == cores
 
 
 def test_a_limit_above_the_process_holds_too(host):
@@ -63,8 +63,8 @@ def test_a_limit_above_the_process_holds_too(host):
         memory__max=5 * GB,
         memory__current=2 * GB,
     )
-    assert resources.cores() == 4
-    assert resources.available_memory() == 3 * GB
+    assert available_resources.cores() == 4
+    assert available_resources.available_memory() == 3 * GB
 
 
 @pytest.mark.parametrize(
@@ -81,15 +81,15 @@ def test_a_limit_above_the_process_holds_too(host):
 def test_a_batch_system_limits_the_cores(host, monkeypatch, variables, cores):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert resources.cores() == cores
+    assert available_resources.cores() == cores
 
 
 def test_a_machine_without_processor_masks_counts_its_cores(host, monkeypatch):
     monkeypatch.delattr(os, "sched_getaffinity", raising=False)
     monkeypatch.setattr(os, "cpu_count", lambda: 6)
-    assert resources.cores() == 6
+    assert available_resources.cores() == 6
     monkeypatch.setattr(os, "cpu_count", lambda: None)
-    assert resources.cores() == 1
+    assert available_resources.cores() == 1
 
 
 def test_cached_files_count_as_free_memory(host):
@@ -100,7 +100,7 @@ def test_cached_files_count_as_free_memory(host):
         memory__current=4 * GB,
         memory__stat=f"anon {GB}\ninactive_file {3 * GB}",
     )
-    assert resources.available_memory() == 3 * GB
+    assert available_resources.available_memory() == 3 * GB
 
 
 def test_a_container_of_the_first_version_limits_the_memory(host):
@@ -111,14 +111,14 @@ def test_a_container_of_the_first_version_limits_the_memory(host):
         memory__usage_in_bytes=GB,
         memory__stat="total_inactive_file 0",
     )
-    assert resources.available_memory() == GB
+    assert available_resources.available_memory() == GB
     host("memory", memory__limit_in_bytes=9223372036854771712)
-    assert resources.available_memory() == 16 * GB
+    assert available_resources.available_memory() == 16 * GB
 
 
 def test_more_than_the_limit_leaves_nothing(host):
     host("", memory__max=GB, memory__current=2 * GB)
-    assert resources.available_memory() == 0
+    assert available_resources.available_memory() == 0
 
 
 @pytest.mark.parametrize(
@@ -135,31 +135,31 @@ def test_slurm_limits_the_memory(host, monkeypatch, variables, megabytes):
     own = SimpleNamespace(rss=GB, vms=5 * GB)
     monkeypatch.setattr("psutil.Process.memory_info", lambda _: own)
     expected = 16 * GB if megabytes is None else megabytes * 2**20 - GB
-    assert resources.available_memory() == expected
+    assert available_resources.available_memory() == expected
 
 
 def test_the_address_space_limits_the_memory(host, monkeypatch):
     own = SimpleNamespace(rss=GB, vms=5 * GB)
     monkeypatch.setattr("psutil.Process.memory_info", lambda _: own)
-    monkeypatch.setattr(resources, "_address_space_limit", lambda: 12 * GB)
-    assert resources.available_memory() == 7 * GB
+    monkeypatch.setattr(available_resources, "_address_space_limit", lambda: 12 * GB)
+    assert available_resources.available_memory() == 7 * GB
 
 
 @pytest.mark.parametrize(("memory", "count"), [(16 * GB, 8), (GB, 2), (GB // 100, 1)])
 def test_there_are_as_many_workers_as_cores_and_memory_allow(host, memory, count):
     host("", memory__max=memory, memory__current=0)
-    assert resources.default_worker_count() == count
+    assert available_resources.default_worker_count() == count
 
 
 def test_processes_that_the_kernel_ended_are_counted_where_this_one_runs(host):
     host.member("0::/jobs/mine\n")
     host("jobs/mine", memory__events="low 0\noom 3\noom_kill 2")
     host("jobs", memory__events="low 0\noom 9\noom_kill 8")
-    assert resources.count_oom_kills() == 2
+    assert available_resources.count_oom_kills() == 2
 
 
 @pytest.mark.parametrize("text", ["", "max", "-", "12.5 x", "\ufffd"])
 def test_files_that_say_nothing_limit_nothing(host, text):
     host("", cpu__max=text, memory__max=text, memory__current=text)
-    assert resources.cores() == 8
-    assert resources.available_memory() == 16 * GB
+    assert available_resources.cores() == 8
+    assert available_resources.available_memory() == 16 * GB

@@ -8,24 +8,24 @@ import torch
 from torch import nn
 
 from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
-from dfl_unlearn.data import evaluation_subset
+from dfl_unlearn.data import subsampled_test_set
 from dfl_unlearn.engine.rounds import evaluation_history
-from dfl_unlearn.engine.scoring import batched_accuracy, sampled_estimate
+from dfl_unlearn.engine.scoring import per_sample_scores, sampled_estimate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.as_model import as_model
-from dfl_unlearn.reporting.terminal import training_lines
+from dfl_unlearn.reporting.terminal import training_result_lines
 from dfl_unlearn.rng import RngTree
 
 
 def scored_blocks(monkeypatch, method="means"):
-    blocks, means = [], getattr(batched_accuracy.SampleScorer, method)
+    blocks, means = [], getattr(per_sample_scores.SampleScorer, method)
 
     def counted(self, params):
         blocks.append(len(params))
         return means(self, params)
 
-    monkeypatch.setattr(batched_accuracy.SampleScorer, method, counted)
+    monkeypatch.setattr(per_sample_scores.SampleScorer, method, counted)
     return blocks
 
 
@@ -58,7 +58,7 @@ def test_equal_models_are_scored_once(monkeypatch, stacked, computed):
     params = RngTree(0).normal((2, model.size), "init").float()[[0, 0, 0, 1, 0, 0, 1]]
     right = model.predict_all(params, data.test.inputs).argmax(2) == data.test.labels
     blocks = scored_blocks(monkeypatch)
-    monkeypatch.setattr(batched_accuracy, "SCORE_BYTES", 2 * len(data.test) * 10 * 4)
+    monkeypatch.setattr(per_sample_scores, "SCORE_BYTES", 2 * len(data.test) * 10 * 4)
     scores = evaluation_history.peer_scores(model, params, data)
     assert scores.tolist() == right.double().mean(1).tolist()
     assert scores[0] != scores[-1]
@@ -67,24 +67,24 @@ def test_equal_models_are_scored_once(monkeypatch, stacked, computed):
 
 def test_models_that_differ_in_one_parameter_are_not_taken_for_equal():
     params = torch.eye(200)[[*range(200), 0]]
-    assert batched_accuracy.find_duplicate_models(params).tolist() == [*range(200), 0]
+    assert per_sample_scores.find_duplicate_models(params).tolist() == [*range(200), 0]
 
 
 def test_large_networks_are_estimated_say_so_and_can_take_all_rows(monkeypatch):
     data, config = PeerData.load("digits", peers=4), SimulationConfig(rounds=2)
     small = simulate("ring", data, "logistic", config)
     call_it_large(monkeypatch)
-    monkeypatch.setattr(evaluation_subset, "MOST", 100)
-    monkeypatch.setattr(evaluation_subset, "LEAST_ROWS", 10)
+    monkeypatch.setattr(subsampled_test_set, "MOST", 100)
+    monkeypatch.setattr(subsampled_test_set, "LEAST_ROWS", 10)
     run, again = (simulate("ring", data, "logistic", config) for _ in range(2))
     assert run.digest == again.digest
     assert torch.equal(run.state.params, small.state.params)
     assert not np.array_equal(run.history.accuracy, small.history.accuracy)
-    for text in (str(run), training_lines(run)[1]):
+    for text in (str(run), training_result_lines(run)[1]):
         assert f"estimated from 128 of {len(data.test)} test samples" in text
     whole = simulate("ring", data, "logistic", replace(config, evaluate_rows="all"))
     assert whole.digest == small.digest
-    assert len(training_lines(whole)) == 1
+    assert len(training_result_lines(whole)) == 1
     with pytest.raises(InvalidArgumentError, match=r"evaluate_rows: .*all.*'every'"):
         SimulationConfig(evaluate_rows="every")
 
@@ -159,7 +159,7 @@ def test_rough_means_are_the_means_also_where_classes_tie(name):
     draws = torch.Generator().manual_seed(0)
     params = torch.randint(-1, 2, (6, model.size), generator=draws).double()
     params[0], params[1, :-10] = 0, 0
-    scoring = batched_accuracy.SampleScorer(model, data.test, classes=10, like=params)
+    scoring = per_sample_scores.SampleScorer(model, data.test, classes=10, like=params)
     np.testing.assert_array_equal(
         scoring.approximate_mean_scores(params), scoring.means(params)
     )

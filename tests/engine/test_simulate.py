@@ -12,14 +12,14 @@ from networks import blobs, full_batch, path4, r4_data, ridge
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import RoundInfo
+from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
 from dfl_unlearn.engine.callbacks import ProgressLog
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.gossip import as_csr, mix
-from dfl_unlearn.engine.threads import blas_report, limited_threads
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.training import memory_estimate
-from dfl_unlearn.engine.training.memory_estimate import training_memory
+from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -432,7 +432,7 @@ def test_a_model_for_other_data_is_refused(fields, message):
 def test_a_run_that_would_not_fit_into_memory_is_refused(monkeypatch):
     model = models.build("logistic", input_shape=(6,), num_classes=3)
     lean = replace(SHORT, record=RecordPlan(parts=frozenset()))
-    need = training_memory(DATA, model, lean, ExecutionConfig()).bytes_to_allocate
+    need = peak_training_memory(DATA, model, lean, ExecutionConfig()).bytes_to_allocate
     monkeypatch.setattr(
         memory_estimate, "available_memory", lambda: math.ceil(need / 0.8)
     )

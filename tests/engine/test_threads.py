@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
 
 
 def test_numbers_come_back_also_after_an_error():

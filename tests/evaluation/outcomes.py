@@ -8,9 +8,9 @@ import numpy as np
 import torch
 from torch import nn
 
+from dfl_unlearn.data.backdoor_trigger import Backdoor, Trigger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.trigger import Backdoor, Trigger
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.run import state_digest
 from dfl_unlearn.engine.state import PeerState

@@ -14,11 +14,11 @@ from dfl_unlearn.evaluation.attack_formulas import (
     entropy,
     jensen_shannon,
     kullback_leibler,
-    lira_statistic,
-    logit_score,
+    lira_log_likelihood_ratio,
     modified_entropy,
     softmax,
     tpr_at_fpr,
+    true_class_log_odds,
 )
 
 P = np.array([[0.7, 0.2, 0.1], [0.1, 0.1, 0.8], [1 / 3, 1 / 3, 1 / 3]])
@@ -41,7 +41,9 @@ def test_modified_entropy_has_the_known_digits():
 
 def test_logit_scores_have_the_known_digits():
     expected = [0.8472978604, -2.1972245773, -0.6931471806]
-    np.testing.assert_allclose(logit_score(np.log(P), LABELS), expected, atol=5e-11)
+    np.testing.assert_allclose(
+        true_class_log_odds(np.log(P), LABELS), expected, atol=5e-11
+    )
 
 
 def test_divergences_have_the_known_digits():
@@ -53,7 +55,7 @@ def test_divergences_have_the_known_digits():
 
 
 def test_likelihood_ratios_have_the_known_digits():
-    found = lira_statistic([-1, 0, 1, 3], 2, 1, 0, 1.5)
+    found = lira_log_likelihood_ratio([-1, 0, 1, 3], 2, 1, 0, 1.5)
     expected = [-3.8723126697, -1.5945348919, 0.1276873303, 1.9054651081]
     np.testing.assert_allclose(found, expected, atol=5e-11)
 
@@ -105,7 +107,7 @@ def test_scores_equal_the_loop_over_rows_and_classes(seed):
     for found, expected in [
         (entropy(p), [oracle.entropy(p[i]) for i in rows]),
         (modified_entropy(p, y), [oracle.modified_entropy(p[i], y[i]) for i in rows]),
-        (logit_score(z, y), [oracle.logit_score(p[i], y[i]) for i in rows]),
+        (true_class_log_odds(z, y), [oracle.logit_score(p[i], y[i]) for i in rows]),
         (kullback_leibler(p, q), [oracle.kl(p[i], q[i]) for i in rows]),
         (jensen_shannon(p, q), [oracle.js(p[i], q[i]) for i in rows]),
     ]:
@@ -115,7 +117,9 @@ def test_scores_equal_the_loop_over_rows_and_classes(seed):
 def test_a_statistic_is_the_difference_of_two_log_densities():
     x = np.array([-2.0, 0.3, 5.0])
     expected = [oracle.log_normal(v, 1, 0.5) - oracle.log_normal(v, -1, 2) for v in x]
-    np.testing.assert_allclose(lira_statistic(x, 1, 0.5, -1, 2), expected, rtol=1e-12)
+    np.testing.assert_allclose(
+        lira_log_likelihood_ratio(x, 1, 0.5, -1, 2), expected, rtol=1e-12
+    )
 
 
 def test_sure_predictions_give_finite_scores():
@@ -125,13 +129,13 @@ def test_sure_predictions_give_finite_scores():
     assert found[1] == pytest.approx(-2 * math.log(1e-20))
     np.testing.assert_allclose(jensen_shannon(sure, sure[:, ::-1]), math.log(2))
     z = np.array([[800.0, 0.0, 0.0]])
-    assert logit_score(z, [0]) == pytest.approx(800 - math.log(2))
+    assert true_class_log_odds(z, [0]) == pytest.approx(800 - math.log(2))
 
 
 def test_leading_axes_are_kept():
     z = np.random.default_rng(0).normal(size=(5, 6, 4))
     y = np.arange(6) % 4
-    for score in (modified_entropy, logit_score):
+    for score in (modified_entropy, true_class_log_odds):
         whole = score(softmax(z) if score is modified_entropy else z, y)
         each = [score(softmax(x) if score is modified_entropy else x, y) for x in z]
         np.testing.assert_array_equal(whole, np.stack(each))
@@ -139,4 +143,4 @@ def test_leading_axes_are_kept():
 
 def test_a_model_without_spread_is_refused():
     with pytest.raises(InvalidArgumentError, match=r"std_out.*> 0, got 0"):
-        lira_statistic([0.0], 0, 1, 0, 0)
+        lira_log_likelihood_ratio([0.0], 0, 1, 0, 0)

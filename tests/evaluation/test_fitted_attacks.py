@@ -82,7 +82,7 @@ def test_the_entropy_attack_is_a_balanced_logistic_regression(world):
 )
 def test_the_support_vector_attack_sees_its_key_only(key, feature):
     view = random_view()
-    shares = classifier_attacks.svc_efficacy(view, key).tolist()
+    shares = classifier_attacks.svm_nonmember_fraction(view, key).tolist()
     for peer, share in enumerate(shares):
         kept, tests, gone = (
             np.reshape(

@@ -13,7 +13,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.evaluation.metrics import influence as module
+from dfl_unlearn.evaluation.metrics import influence_spread as module
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.evaluation.view import EvaluationView, evaluate
 from dfl_unlearn.simulation.simulator import simulate

@@ -3,7 +3,7 @@ import torch
 from evaluation.outcomes import linear_model, outcome_of, random_data, random_outcome
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.evaluation.metrics import metrics, relearning
+from dfl_unlearn.evaluation.metrics import metrics, relearn_time
 from dfl_unlearn.evaluation.view import EvaluationView
 
 
@@ -33,7 +33,7 @@ def test_nothing_is_to_be_learned_again_where_nothing_was_forgotten():
 
 def test_a_state_farther_away_takes_longer():
     found = [steps(far(distance))[0] for distance in (0.5, 1.0, 3.0)]
-    assert 0 < found[0] < found[1] < found[2] < relearning.MOST_BATCHES
+    assert 0 < found[0] < found[1] < found[2] < relearn_time.MOST_BATCHES
 
 
 def test_steps_are_those_of_plain_gradient_descent():
@@ -55,7 +55,7 @@ def test_steps_are_those_of_plain_gradient_descent():
 
 
 def test_it_gives_up_after_the_most_batches(monkeypatch):
-    monkeypatch.setattr(relearning, "MOST_BATCHES", 3)
+    monkeypatch.setattr(relearn_time, "MOST_BATCHES", 3)
     assert steps(far(8.0)) == [3, 3]
 
 

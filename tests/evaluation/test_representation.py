@@ -10,8 +10,10 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.metrics import metrics
-from dfl_unlearn.evaluation.metrics import representation as module
-from dfl_unlearn.evaluation.metrics.representation import sample_attack_training_data
+from dfl_unlearn.evaluation.metrics import representation_attack as module
+from dfl_unlearn.evaluation.metrics.representation_attack import (
+    sample_attack_training_data,
+)
 from dfl_unlearn.evaluation.view import EvaluationView, evaluate
 from dfl_unlearn.models.flat import FlatModel
 
@@ -59,13 +61,13 @@ def test_rows_are_members_where_they_lie_and_none_where_they_were_moved():
 
 def test_the_attack_is_fitted_once_and_never_to_another_world(monkeypatch):
     outcome, calls = planted(), []
-    fitted = module._fit_attack
+    fitted = module._fit_membership_classifier
 
     def noted(members, others, rng):
         calls.append((members, others))
         return fitted(members, others, rng)
 
-    monkeypatch.setattr(module, "_fit_attack", noted)
+    monkeypatch.setattr(module, "_fit_membership_classifier", noted)
     table = evaluate(outcome, NAME)
     assert len(table.rows) == 3 * 3  # network and two peers in three worlds
     assert len(calls) == 2  # one per peer

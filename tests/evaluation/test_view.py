@@ -15,7 +15,7 @@ from evaluation.outcomes import (
 )
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingInputError,
@@ -24,7 +24,12 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation import view as view_module
 from dfl_unlearn.evaluation.metrics import info_of, measures, metrics
-from dfl_unlearn.evaluation.view import Cache, EvaluationView, evaluate, evaluate_each
+from dfl_unlearn.evaluation.view import (
+    Cache,
+    EvaluationView,
+    evaluate,
+    evaluate_outcomes,
+)
 from dfl_unlearn.topology.graph import Topology
 
 SETS = ("test", "retain", "forget")
@@ -155,7 +160,7 @@ def test_outcomes_measured_together_have_the_values_of_each_alone():
         outcomes.append(other(outcomes[-1], **change))
     alone = [repr(evaluate(outcome).rows) for outcome in outcomes]
     assert len(set(alone)) == len(outcomes)
-    assert [repr(table.rows) for table in evaluate_each(outcomes)] == alone
+    assert [repr(table.rows) for table in evaluate_outcomes(outcomes)] == alone
 
 
 @pytest.mark.parametrize(("common", "calls"), [(True, 4), (False, 6)])
@@ -170,7 +175,7 @@ def test_protocols_share_the_other_worlds_of_a_metric_that_allows_it(
         seen.append(view.world)
         return torch.zeros(())
 
-    evaluate_each([random_outcome()] * 2, "counted")
+    evaluate_outcomes([random_outcome()] * 2, "counted")
     assert (len(seen), seen.count("after")) == (calls, 2)
 
 

@@ -19,8 +19,8 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
+from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
 from dfl_unlearn.errors import (
     DflUnlearnError,
@@ -28,7 +28,7 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnknownNameError,
 )
-from dfl_unlearn.experiment.comparison import ProtocolComparison, compare
+from dfl_unlearn.experiment.compare_protocols import ProtocolComparison, compare
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.simulation import simulator
 from dfl_unlearn.unlearning.cost import Cost
@@ -225,7 +225,9 @@ def test_a_refusal_is_told_and_the_others_go_on():
     ],
 )
 def test_mistakes_are_refused_before_any_work(run, monkeypatch, given, said):
-    monkeypatch.delattr("dfl_unlearn.experiment.comparison.run_trials")
+    monkeypatch.delattr(
+        "dfl_unlearn.experiment.compare_protocols.try_protocols_on_requests"
+    )
     with pytest.raises(DflUnlearnError, match=said):
         compare(run, **{"request": PEER, **given})
 

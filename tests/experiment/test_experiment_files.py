@@ -40,9 +40,9 @@ from dfl_unlearn.experiment import (
     build_topology_data_model,
     check_requests,
     experiment_from_dict,
+    experiment_to_dict,
     load_experiment,
     run_experiment,
-    to_config,
 )
 from dfl_unlearn.simulation.folder.run_io import config_from_dict, config_to_dict
 
@@ -225,14 +225,17 @@ def test_yaml_missing_files_and_folders_are_named(tmp_path):
 
 def test_defaults_are_filled_and_come_back_the_same(tmp_path):
     first = load(tmp_path, GOOD)
-    text = to_toml(to_config(first))
+    text = to_toml(experiment_to_dict(first))
     assert load(tmp_path, text, name="again.toml") == first
-    assert load(tmp_path, json.dumps(to_config(first)), name="again.json") == first
+    assert (
+        load(tmp_path, json.dumps(experiment_to_dict(first)), name="again.json")
+        == first
+    )
 
 
 def test_the_demo_comes_back_the_same():
     demo = experiment_from_dict(DEMO)
-    assert experiment_from_dict(to_config(demo)) == demo
+    assert experiment_from_dict(experiment_to_dict(demo)) == demo
 
 
 def test_every_fault_model_comes_back_from_its_file(tmp_path):
@@ -257,7 +260,7 @@ def test_every_fault_model_comes_back_from_its_file(tmp_path):
     assert {fault_models.name_of(m) for m in faults.models} == set(fault_models.names())
     plain = load(tmp_path, GOOD)
     experiment = replace(plain, training=replace(plain.training, faults=faults))
-    text = to_toml(to_config(experiment))
+    text = to_toml(experiment_to_dict(experiment))
     assert "[[training.faults.models]]" in text
     assert load(tmp_path, text, name="faults.toml") == experiment
     assert config_from_dict(
@@ -286,7 +289,7 @@ def test_a_preset_file_stands_for_its_family(tmp_path):
     text = GOOD.replace('use = "ring"\nn = 4', f"use = '{preset}'")
     experiment = load(tmp_path, text)
     assert build_topology_data_model(experiment)[0].n == 9
-    assert experiment_from_dict(to_config(experiment)) == experiment
+    assert experiment_from_dict(experiment_to_dict(experiment)) == experiment
     with pytest.raises(InvalidArgumentError, match=r"topology: .*unknown field 'm'"):
         build_topology_data_model(load(tmp_path, text, "topology.m=1"))
 
@@ -369,7 +372,9 @@ def test_private_training_and_its_baseline_stand_in_a_file(tmp_path):
         "rounds = 5", 'rounds = 5\ntrainer = { use = "dp-gossip", rate = 0.5 }'
     ).replace('"newton-fisher"', '"dp-gossip"')
     experiment = load(tmp_path, text, "training.trainer.noise_multiplier=20.0")
-    assert to_config(experiment)["unlearning"] == [{"use": "dp-gossip", "delta": 1e-5}]
+    assert experiment_to_dict(experiment)["unlearning"] == [
+        {"use": "dp-gossip", "delta": 1e-5}
+    ]
     run, (outcome,), _ = run_experiment(experiment, tmp_path / "r")
     assert run.config.trainer == DpGossip(rate=0.5, noise_multiplier=20.0)
     assert outcome.certificate.status == "certified"
@@ -390,7 +395,7 @@ def test_none_is_written_as_a_word_and_read_back(tmp_path):
     experiment = load(tmp_path, GOOD, "training.local.batch_size=none")
     assert experiment.training.local.batch_size is None
     path = tmp_path / "c.toml"
-    path.write_text(to_toml(to_config(experiment)))
+    path.write_text(to_toml(experiment_to_dict(experiment)))
     table = read_config_file(path)
     assert table["training"]["local"]["batch_size"] == "none"
 
@@ -405,7 +410,10 @@ def test_a_pinned_graph_or_a_file_serves_as_network(tmp_path, named):
     experiment = load(tmp_path, text)
     topology, data, _ = build_topology_data_model(experiment)
     assert topology.n == data.n == (15 if named else 4)
-    assert load(tmp_path, to_toml(to_config(experiment)), name="b.toml") == experiment
+    assert (
+        load(tmp_path, to_toml(experiment_to_dict(experiment)), name="b.toml")
+        == experiment
+    )
     with pytest.raises(ConfigError, match=r"topology.nn: unknown key"):
         load(tmp_path, text.replace("mixing =", "nn = 3\nmixing ="))
 

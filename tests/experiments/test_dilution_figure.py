@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dfl_unlearn.unlearning.requests.dilution import Dilution
+from dfl_unlearn.unlearning.requests.correction_dilution import Dilution
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 

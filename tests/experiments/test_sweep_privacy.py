@@ -11,7 +11,7 @@ import pytest
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.experiment.sweeps import run_sweep
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 TINY = {

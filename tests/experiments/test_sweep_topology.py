@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 from dfl_unlearn.experiment.sweeps import run_sweep
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 TINY = {

@@ -14,7 +14,7 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedProx
 
 from dfl_unlearn import PeerData, errors, load_topology
-from dfl_unlearn.flower import grid, kept, peer_clients, run_app
+from dfl_unlearn.flower import in_process_grid, kept, peer_clients, run_app
 from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.topology.schedules import OnePeerExponential, schedules
 from tests.flower_apps import (
@@ -253,7 +253,7 @@ def test_a_server_may_weigh_by_any_metric_and_its_settings_arrive():
 
 @both_styles
 def test_waiting_for_more_nodes_ends(app, monkeypatch):
-    monkeypatch.setattr(grid, "_PAUSE", 0)
+    monkeypatch.setattr(in_process_grid, "_PAUSE", 0)
     monkeypatch.setattr("flwr.serverapp.strategy.strategy_utils.sleep", lambda _: None)
     with pytest.raises(errors.InvalidArgumentError, match="work with 4 clients"):
         run_app(app(nodes=5), peers=4)

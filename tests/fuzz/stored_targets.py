@@ -23,9 +23,9 @@ from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
 from dfl_unlearn.evaluation.audits.save_results import save_audit
 from dfl_unlearn.experiment import experiment_from_dict, run_experiment
 from dfl_unlearn.experiment.run_unlearning import _row_counts_and_rejections
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.topology_and_history import read_history
+from dfl_unlearn.simulation.folder.topology_and_history import read_round_metrics
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.tracing.save_traces import save_influence
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
@@ -255,7 +255,7 @@ def _results(scratch: Path) -> Bench:
             torn.unlink()
         path.write_bytes(data)
         fresh = RunFolder(folder.root)
-        read_history(fresh, SimulationConfig(rounds=3))
+        read_round_metrics(fresh, SimulationConfig(rounds=3))
         _row_counts_and_rejections(fresh)
         return fresh
 

@@ -6,7 +6,7 @@ import pytest
 
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.config_file import parse_override, read_config_file
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.errors import (
@@ -164,14 +164,17 @@ def test_a_tensor_without_numbers_has_no_length_beyond_all_arrays(tmp_path):
 
 def test_understood_names_the_file_and_lets_own_errors_pass():
     missing = r"x\.json: .* got none for 'a'"
-    with pytest.raises(StoreCorruptError, match=missing), detect_corruption("x.json"):
+    with (
+        pytest.raises(StoreCorruptError, match=missing),
+        reraise_as_corruption("x.json"),
+    ):
         {}["a"]
     large = "got OverflowError"
-    with pytest.raises(StoreCorruptError, match=large), detect_corruption("x.json"):
+    with pytest.raises(StoreCorruptError, match=large), reraise_as_corruption("x.json"):
         int(float("inf"))
-    with pytest.raises(InputFileError, match="mine"), detect_corruption("x.json"):
+    with pytest.raises(InputFileError, match="mine"), reraise_as_corruption("x.json"):
         raise InputFileError("mine")
-    with pytest.raises(MemoryError), detect_corruption("x.json"):
+    with pytest.raises(MemoryError), reraise_as_corruption("x.json"):
         raise MemoryError
 
 

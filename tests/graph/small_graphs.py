@@ -10,9 +10,9 @@ from scipy.sparse import csr_array
 from dfl_unlearn.graph.data import GraphData, sorted_edges
 from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.models import GraphModel, Sgc
-from dfl_unlearn.graph.steps.influence_step import node_objective
+from dfl_unlearn.graph.steps.influence_step import regularized_node_loss
 from dfl_unlearn.graph.training import TrainedGraph, default_recipe, train
-from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.rng import RngTree
 
 
@@ -46,7 +46,7 @@ def trained(backbone, graph="karate"):
 def solved(graph, l2=1e-2):
     """A linear network without bias at the minimum of its loss, in float64."""
     model = GraphModel(Sgc(bias=False), graph, l2=l2)
-    objective = node_objective(model, np.flatnonzero(graph.train))
+    objective = regularized_node_loss(model, np.flatnonzero(graph.train))
     params = torch.zeros(model.size, dtype=torch.float64)
     for _ in range(30):
         gradient = objective.gradient(params)

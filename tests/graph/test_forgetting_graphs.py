@@ -9,7 +9,7 @@ from scipy.sparse import csr_array
 from small_graphs import solved, trained, whole_karate
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.accounting.noise.release import keyed_noise
+from dfl_unlearn.accounting.noise.release import simulated_unit_noise
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
     MissingInputError,
@@ -22,19 +22,19 @@ from dfl_unlearn.graph.methods.cgu import Cgu
 from dfl_unlearn.graph.methods.gif import Gif
 from dfl_unlearn.graph.methods.gnn_delete import GnnDelete
 from dfl_unlearn.graph.methods.graph_eraser import GraphEraser, ShardEnsemble
-from dfl_unlearn.graph.methods.idea import Idea, paper_distance_bound
+from dfl_unlearn.graph.methods.idea import Idea, paper_retrain_distance_bound
 from dfl_unlearn.graph.networks.logistic import (
     Logistic,
     OneVsRestObjective,
     weight_matrix,
-    worst_case_residual,
+    worst_case_gradient_residual,
 )
 from dfl_unlearn.graph.networks.models import Sgc
 from dfl_unlearn.graph.networks.ridge import (
     Ridge,
     RidgeState,
     last_layer_inputs,
-    ridge_state,
+    ridge_sufficient_statistics,
 )
 from dfl_unlearn.graph.steps.influence_step import InfluenceStep
 from dfl_unlearn.graph.steps.objective_perturbation import HiddenGradient
@@ -102,7 +102,7 @@ def test_graph_editor_solves_the_last_layer_anew_and_claims_nothing(backbone):
     assert torch.equal(hidden.view(before.params), hidden.view(done.after.params))
     scores = done.after.model.logits(done.after.params).double().numpy()
     after = done.after.model
-    solution = ridge_state(after, Ridge(), before.params).solution()
+    solution = ridge_sufficient_statistics(after, Ridge(), before.params).solution()
     wanted = 8 * last_layer_inputs(after, before.params) @ solution
     np.testing.assert_allclose(scores, wanted, atol=1e-4)
     assert done.outcome.certificate is None
@@ -141,10 +141,12 @@ def test_steps_away_are_as_near_as_computed_elsewhere(
 
 
 def bound_at(after, params):
-    from dfl_unlearn.graph.steps.influence_step import node_objective
+    from dfl_unlearn.graph.steps.influence_step import regularized_node_loss
 
     nodes = np.flatnonzero(after.graph.train)
-    return float(node_objective(after.model, nodes).gradient(params).norm()) / 1e-2
+    return (
+        float(regularized_node_loss(after.model, nodes).gradient(params).norm()) / 1e-2
+    )
 
 
 def test_ideas_claim_goes_by_a_public_cap_and_is_written_down():
@@ -177,9 +179,9 @@ def test_ideas_own_bound_grows_with_the_step():
         "forgotten": 1,
         "touched": 18,
     }
-    alone = paper_distance_bound(**constants)
+    alone = paper_retrain_distance_bound(**constants)
     assert alone == pytest.approx((0.5 + (4 * 0.34 * 0.9 * 18 + 0.25) ** 0.5) / 0.34)
-    assert paper_distance_bound(**constants, step_norm=0.67) == pytest.approx(
+    assert paper_retrain_distance_bound(**constants, step_norm=0.67) == pytest.approx(
         alone + 0.67
     )
 
@@ -329,11 +331,13 @@ def test_one_step_of_cgu_leaves_the_gradient_computed_elsewhere(nodes, left, bou
 
 def test_the_worst_case_bound_of_cgu_says_nothing():
     leaf = {"penalty": 1e-2, "nodes": 34, "degree": 3, "hops": 2}
-    assert worst_case_residual("nodes", **leaf) == pytest.approx(5.2003e6, rel=1e-4)
-    assert worst_case_residual("node_features", **leaf) < worst_case_residual(
-        "nodes", **leaf
+    assert worst_case_gradient_residual("nodes", **leaf) == pytest.approx(
+        5.2003e6, rel=1e-4
     )
-    assert worst_case_residual("edges", **leaf) == pytest.approx(
+    assert worst_case_gradient_residual(
+        "node_features", **leaf
+    ) < worst_case_gradient_residual("nodes", **leaf)
+    assert worst_case_gradient_residual("edges", **leaf) == pytest.approx(
         4 * 4 * 0.26**2 * 1e8 / 34
     )
 
@@ -356,7 +360,7 @@ def test_noise_of_its_own_hides_what_an_update_leaves(name):
     # Its noise and what is left lead to the minimum nearby.
     rows, noise = done.after.graph.train, done.after.personal["noise"]
     assert float(noise.std()) == pytest.approx(0.1, rel=0.3)
-    drawn = keyed_noise(ledger.entries[0], tuple(noise.shape), RngTree(0))
+    drawn = simulated_unit_noise(ledger.entries[0], tuple(noise.shape), RngTree(0))
     assert torch.equal(noise, 0.1 * drawn)
     new = OneVsRestObjective.of(done.after.model, rows, 1e-2, noise)
     weights = weight_matrix(done.after.model, done.after.params)

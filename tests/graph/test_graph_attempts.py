@@ -21,10 +21,10 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget import forget
+from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from dfl_unlearn.graph.methods.cgu import Cgu
 from dfl_unlearn.graph.methods.gif import Gif
 from dfl_unlearn.graph.methods.idea import Idea
-from dfl_unlearn.graph.network_verification import forget_at_peer
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.ridge import Ridge
 from dfl_unlearn.graph.partition import partition_graph, peers_of

@@ -10,18 +10,22 @@ from small_graphs import made_of, trained
 
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.graph.data import Surroundings
-from dfl_unlearn.graph.evidence.decision_rules import (
+from dfl_unlearn.graph.evidence.edit_distance import (
+    isomorphism_edit_distance,
+    node_aligned_edit_distance,
+    normalized_aligned_distance,
+)
+from dfl_unlearn.graph.evidence.gradient_attribution import (
+    Explanation,
+    explain,
+    heat_of,
+)
+from dfl_unlearn.graph.evidence.surrogate_trees import (
     fit_surrogate_tree,
     nodes_for_tree_fit,
     rule_jaccard_distance,
     tree_inputs,
 )
-from dfl_unlearn.graph.evidence.edit_distance import (
-    node_aligned_edit_distance,
-    normalized_aligned_distance,
-    structural_distance,
-)
-from dfl_unlearn.graph.evidence.explain import Explanation, explain, heat_of
 from dfl_unlearn.graph.networks.models import GraphModel, Sgc
 from dfl_unlearn.graph.pyg import gnn_explanations
 
@@ -64,7 +68,7 @@ def test_attribution_on_a_star():
 def test_attribution_is_the_same_on_large_graphs(monkeypatch):
     graph = made_of([(0, 1), (1, 2), (2, 3), (3, 4)], 5, train=[0])
     exact = shares(graph, 2, slopes(5))
-    monkeypatch.setattr("dfl_unlearn.graph.evidence.explain._MANY", 0)
+    monkeypatch.setattr("dfl_unlearn.graph.evidence.gradient_attribution._MANY", 0)
     assert shares(graph, 2, slopes(5)) == pytest.approx(exact, rel=1e-6)
 
 
@@ -177,7 +181,7 @@ SMALL = {
 )
 def test_structural_distances_of_small_graphs(one, other, cost):
     for pair in ((one, other), (other, one)):
-        found = structural_distance(*(SMALL[name] for name in pair), timeout=60)
+        found = isomorphism_edit_distance(*(SMALL[name] for name in pair), timeout=60)
         assert found.value == cost
     from dfl_unlearn.graph.evidence.edit_distance import _degree_assignment_bounds
 
@@ -186,7 +190,7 @@ def test_structural_distances_of_small_graphs(one, other, cost):
 
 
 def test_larger_graphs_get_an_interval():
-    found = structural_distance(nx.cycle_graph(12), nx.path_graph(12))
+    found = isomorphism_edit_distance(nx.cycle_graph(12), nx.path_graph(12))
     assert found.value is None
     assert found.lower <= 1 <= found.upper
 

@@ -13,11 +13,11 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.network_verification import forget_at_peer
+from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import partition_graph, peers_of
 from dfl_unlearn.graph.verify import Verifier
-from dfl_unlearn.unlearning.requests.dilution import dilution_weights
+from dfl_unlearn.unlearning.requests.correction_dilution import dilution_weights
 
 PARTS = partition_graph(load_graph("karate"), 3)
 MINE = np.flatnonzero(PARTS.owner == 1)

@@ -13,9 +13,12 @@ from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.layers import GraphNet
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
 from dfl_unlearn.graph.pyg import to_edge_index, to_pyg_model
-from dfl_unlearn.graph.steps.influence_step import node_objective
+from dfl_unlearn.graph.steps.influence_step import regularized_node_loss
 from dfl_unlearn.graph.training import default_recipe, train
-from dfl_unlearn.models.modules.dropout import Dropout, dropout_enabled
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    Dropout,
+    dropout_enabled,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
@@ -82,7 +85,7 @@ def test_curvature_computes_a_large_graph_once_for_all_its_nodes(monkeypatch):
         GraphNet, "_layer_outputs", lambda *given: calls.append(1) or layers(*given)
     )
     params = model.init(RngTree(0)).double()
-    hessian = node_objective(model, np.arange(1100)).hessian(params)
+    hessian = regularized_node_loss(model, np.arange(1100)).hessian(params)
     for _ in range(3):
         hessian @ torch.ones_like(params)
     assert len(calls) == 1

@@ -20,7 +20,7 @@ from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import partition_graph, peers_of
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.requests.dilution import dilution_weights
+from dfl_unlearn.unlearning.requests.correction_dilution import dilution_weights
 
 
 @pytest.mark.parametrize("method", ["louvain", "labels", "random", "metis"])

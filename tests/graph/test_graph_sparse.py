@@ -7,7 +7,7 @@ from scipy.sparse import csr_array
 from small_graphs import made_of
 from torch.autograd import gradcheck, gradgradcheck
 
-from dfl_unlearn.graph.sparse import SparseMatrix
+from dfl_unlearn.graph.sparse_message_passing import SparseMatrix
 
 GRAPH = made_of([(0, 1), (1, 2), (0, 3), (2, 3)], 6)
 ARCS = GRAPH.arcs

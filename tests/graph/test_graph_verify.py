@@ -13,7 +13,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import InvalidArgumentError, MissingDataError
 from dfl_unlearn.graph import verify
 from dfl_unlearn.graph.datasets import load_graph
-from dfl_unlearn.graph.evidence.explain import Explanation, explain
+from dfl_unlearn.graph.evidence.gradient_attribution import Explanation, explain
 from dfl_unlearn.graph.evidence.membership_attacks import MembershipAttackResult
 from dfl_unlearn.graph.evidence.outputs_and_explanations import ModelEvidence
 from dfl_unlearn.graph.evidence.retraining_distance import (
@@ -63,10 +63,10 @@ def test_on_a_small_graph_nobody_is_judged_wrongly(verifier, request_, tmp_path)
 @pytest.mark.long
 def test_references_are_asked_once_for_several_methods(monkeypatch):
     before, judge, asked = trained("sgc"), Verifier(references=3, anchors=5), []
-    read = verify.collect_evidence
+    read = verify.probe_gnn
     monkeypatch.setattr(
         verify,
-        "collect_evidence",
+        "probe_gnn",
         lambda each, *rest, **more: asked.append(each) or read(each, *rest, **more),
     )
     again = forget(before, REQUESTS[0], FRESH)

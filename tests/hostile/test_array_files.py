@@ -30,7 +30,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.experiment import (
     build_topology_data_model,
     experiment_from_dict,
-    to_config,
+    experiment_to_dict,
 )
 from dfl_unlearn.models.zoo import models
 
@@ -516,7 +516,7 @@ def test_an_experiment_file_names_own_arrays(tmp_path):
     _, data, model = build_topology_data_model(experiment)
     assert (data.n, data.num_classes, model.size) == (4, 3, 15)
     assert (
-        experiment_from_dict(json.loads(json.dumps(to_config(experiment))))
+        experiment_from_dict(json.loads(json.dumps(experiment_to_dict(experiment))))
         == experiment
     )
 

@@ -22,7 +22,7 @@ from dfl_unlearn.reporting.plots import draw
 from dfl_unlearn.reporting.plots._style import STYLE, escape_label
 from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.paper.text_wrapping import wrap_to_width
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.files import save_graph
 
 NASTY = (

@@ -4,8 +4,14 @@ import numpy as np
 import pytest
 
 from dfl_unlearn import PeerData, load_topology
-from dfl_unlearn._core.limits import DENSE_PEERS, EDGES, MESSAGES, PEERS, check_limit
-from dfl_unlearn.accounting.bounds.gossip_observers import linear_view_mu
+from dfl_unlearn._core.run_size_limits import (
+    DENSE_PEERS,
+    EDGES,
+    MESSAGES,
+    PEERS,
+    check_limit,
+)
+from dfl_unlearn.accounting.bounds.gossip_observers import linear_view_gdp_mu
 from dfl_unlearn.accounting.bounds.network_dp import network_dp_pairwise
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.engine.messages import transport
@@ -48,7 +54,7 @@ REFUSED = {
         r"500000000 parameters",
     ),
     "a dense view of gossip": (
-        lambda: linear_view_mu(
+        lambda: linear_view_gdp_mu(
             load_topology("ring", n=2001).weights,
             source=0,
             rounds=1,
@@ -57,7 +63,7 @@ REFUSED = {
         r"linear_view_mu: must have at most 2000 peers for a dense N x N matrix",
     ),
     "powers of a matrix": (
-        lambda: linear_view_mu(
+        lambda: linear_view_gdp_mu(
             load_topology("ring", n=2000).weights,
             source=0,
             rounds=1000,

@@ -17,8 +17,8 @@ from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import (
     build_topology_data_model,
     experiment_from_dict,
+    experiment_to_dict,
     load_experiment,
-    to_config,
 )
 from dfl_unlearn.simulation.simulator import simulate
 
@@ -197,7 +197,7 @@ def check(tables, folder):
     except ConfigError:
         return "refused while reading"
     # A second reading of what was understood gives the same experiment.
-    config = to_config(experiment)
+    config = experiment_to_dict(experiment)
     (folder / "exp.toml").write_text(to_toml(config), newline="")
     (folder / "exp.json").write_text(json.dumps(config, allow_nan=False))
     assert load_experiment(folder / "exp.toml") == experiment

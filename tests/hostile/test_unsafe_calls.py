@@ -93,10 +93,10 @@ IMPORTERS = {
     "dfl_unlearn/__init__.py",
     "dfl_unlearn/_moved.py",
     "dfl_unlearn/cli/commands/list_.py",
-    "dfl_unlearn/data/extractors/hub.py",
+    "dfl_unlearn/data/extractors/hub_model_lookup.py",
     "dfl_unlearn/flower/__init__.py",
-    "dfl_unlearn/flower/apps.py",  # and the app that the user asks to run
-    "dfl_unlearn/flower/client_steps.py",  # or names in code, never in a file
+    "dfl_unlearn/flower/app_loading.py",  # and the app that the user asks to run
+    "dfl_unlearn/flower/client_as_local_update.py",  # or names in code, never in a file
     "dfl_unlearn/language/dependencies.py",
     "dfl_unlearn/registry.py",
 }

@@ -18,7 +18,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.rounds.gossip import as_csr, average
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.language.lora_aggregation import Aggregation

@@ -19,7 +19,7 @@ from dfl_unlearn.language.threats.relearning_attacks import relearned, still_tol
 from dfl_unlearn.language.threats.request_screening import suspicious_words
 from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack
 from dfl_unlearn.language.tiny import authors, tokenizer
-from dfl_unlearn.language.training.steps import TextSteps
+from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer

@@ -7,8 +7,8 @@ import torch
 
 from dfl_unlearn.language.texts import IGNORED, Encoded
 from dfl_unlearn.language.training.losses import (
+    answer_cross_entropy,
     answer_kl_divergence,
-    cross_entropy,
     dpo,
     hidden_state_mse,
     npo,
@@ -94,7 +94,7 @@ def test_padding_changes_nothing():
     pad = (0, 0, 0, 5)
     wide = [torch.nn.functional.pad(x, pad, value=7.0) for x in (BEFORE, NOW)]
     assert answer_kl_divergence(BEFORE, NOW, short) == answer_kl_divergence(*wide, long)
-    assert cross_entropy(NOW, short) == cross_entropy(wide[1], long)
+    assert answer_cross_entropy(NOW, short) == answer_cross_entropy(wide[1], long)
     hidden = torch.randn(1, 4, 6, dtype=torch.float64)
     padded = torch.nn.functional.pad(hidden, pad, value=9.0)
     zero = torch.zeros(6).double()

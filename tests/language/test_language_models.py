@@ -15,8 +15,8 @@ from dfl_unlearn.language.models import (
     sequence_log_likelihood,
 )
 from dfl_unlearn.language.texts import IGNORED, Document, Encoder, Packed, QAPair
-from dfl_unlearn.language.training.losses import cross_entropy
-from dfl_unlearn.language.training.steps import Before, TextSteps
+from dfl_unlearn.language.training.losses import answer_cross_entropy
+from dfl_unlearn.language.training.shared_loop import Before, TextSteps
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
@@ -155,7 +155,8 @@ def test_texts_in_one_row_know_nothing_of_each_other():
     assert packed.counted.sum() == batch.counted.sum()
     named = model.named(params)
     losses = [
-        cross_entropy(model.logits(named, each), each) for each in (batch, packed)
+        answer_cross_entropy(model.logits(named, each), each)
+        for each in (batch, packed)
     ]
     torch.testing.assert_close(*losses)
     wide = Packed.of(batch, width=1)

@@ -13,7 +13,10 @@ from dfl_unlearn.language import metrics
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import Document, Encoder
 from dfl_unlearn.language.tiny import stepped
-from dfl_unlearn.language.training.losses import answer_kl_divergence, cross_entropy
+from dfl_unlearn.language.training.losses import (
+    answer_cross_entropy,
+    answer_kl_divergence,
+)
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
 END = "<|endoftext|>"
@@ -104,7 +107,9 @@ def test_a_loss_counts_the_end_of_a_text_and_no_padding(known):
     batch = model.encoder.encode(ASKED)
     logits = model.logits(model.named(params), batch)
     every = np.concatenate(alone)
-    assert float(cross_entropy(logits, batch)) == pytest.approx(every.mean(), abs=1e-5)
+    assert float(answer_cross_entropy(logits, batch)) == pytest.approx(
+        every.mean(), abs=1e-5
+    )
     assert float(answer_kl_divergence(logits, logits, batch)) == 0
     rows = model.sample_losses(params, model.rows(range(3)))
     np.testing.assert_allclose(rows, [row.mean() for row in alone], atol=1e-5)

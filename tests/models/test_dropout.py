@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import (
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
     dropout_enabled,
     dropout_for_peer,
     per_peer_dropout,

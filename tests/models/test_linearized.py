@@ -10,7 +10,10 @@ from dfl_unlearn.errors import DflUnlearnError, UnsupportedModelError
 from dfl_unlearn.models import linearized
 from dfl_unlearn.models.curvature.objective_and_operators import PerSampleGradients
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import Dropout, dropout_enabled
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    Dropout,
+    dropout_enabled,
+)
 from dfl_unlearn.models.zoo import logistic, mlp, small_cnn
 from dfl_unlearn.rng import RngTree
 

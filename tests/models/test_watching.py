@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.layer_tracer import trace_program
+from dfl_unlearn.models.layer_tracer import trace_training_step
 from dfl_unlearn.models.zoo import models
 
 
@@ -62,7 +62,9 @@ def counting(module, x):
     ],
 )
 def test_what_no_layer_does_is_named(work, reason):
-    assert reason in trace_program(FlatModel(Between(work), "cross-entropy"), (16,))
+    assert reason in trace_training_step(
+        FlatModel(Between(work), "cross-entropy"), (16,)
+    )
 
 
 def test_hooks_frozen_layers_and_own_losses_have_no_program():
@@ -74,7 +76,7 @@ def test_hooks_frozen_layers_and_own_losses_have_no_program():
         (frozen, "cross-entropy", "linear of constants"),
         (plain, nn.CrossEntropyLoss(label_smoothing=0.1), "a custom loss"),
     ):
-        assert reason in trace_program(FlatModel(module, loss), (16,))
+        assert reason in trace_training_step(FlatModel(module, loss), (16,))
 
 
 @pytest.mark.parametrize(
@@ -83,7 +85,7 @@ def test_hooks_frozen_layers_and_own_losses_have_no_program():
 def test_pooling_joins_its_convolution(mode):
     model = models.build("small-cnn", input_shape=(784,), num_classes=10)
     with mode():
-        program = trace_program(model, (784,))
+        program = trace_training_step(model, (784,))
     assert [op.kind.name for op in program.operations] == [
         *("INPUT", "TRANSPOSE", *("POOLED_CONVOLUTION", "RELU") * 2),
         *("TRANSPOSE", "LINEAR"),

@@ -22,9 +22,13 @@ from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.graph.methods.graph_editor import GraphEditor
-from dfl_unlearn.graph.networks.ridge import RidgeState, last_layer_inputs, one_hot
+from dfl_unlearn.graph.networks.ridge import (
+    RidgeState,
+    last_layer_inputs,
+    one_hot_node_labels,
+)
 from dfl_unlearn.unlearning import apply
-from dfl_unlearn.unlearning.certificates.shared_assumptions import observers_of
+from dfl_unlearn.unlearning.certificates.shared_assumptions import release_recipients
 from dfl_unlearn.unlearning.protocols.newton import variant
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
@@ -61,7 +65,7 @@ def subtracted_rows():
     def broken(self, task, *others):
         whole = edited(self, task, *others)
         old, new = task.network, task.network.on(task.after)
-        leave, classes = task.delta.trained, one_hot(old)
+        leave, classes = task.delta.trained, one_hot_node_labels(old)
         moved = task.affected
         rows = sorted({*leave.tolist(), *moved.tolist()})
         state = RidgeState.of(task.companions, task.recipe.penalty).with_rows_replaced(
@@ -91,7 +95,7 @@ FAULTS = [
         name="a certificate shows what was measured on the forgotten rows",
         test=two_worlds,
         plant=lambda: mock.patch.object(
-            certificate, "redact_assumption", lambda given: given
+            certificate, "without_measured_value", lambda given: given
         ),
     ),
     Fault(
@@ -136,6 +140,8 @@ FAULTS = [
     Fault(
         name="who holds a model from before is named as an observer",
         test=lambda: test_what_claims_rest_on.check_observers("newton-fisher, view"),
-        plant=lambda: mock.patch.object(variant, "covered_observers", observers_of),
+        plant=lambda: mock.patch.object(
+            variant, "observers_without_prior_view", release_recipients
+        ),
     ),
 ]

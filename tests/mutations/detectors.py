@@ -13,10 +13,10 @@ from scipy import stats
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.evaluation.audits.epsilon_bounds import (
-    best_threshold,
+    best_threshold_rule,
     epsilon_lower_bound,
 )
-from dfl_unlearn.evaluation.audits.noise_checks import (
+from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
     TOLERANCE,
     degrees_of_freedom,
@@ -61,7 +61,7 @@ def distinguishing_test(reference, unlearned, claim):
     direction = np.linalg.solve(spread, known[1].mean(0) - known[0].mean(0))
     scores = [world @ direction for world in worlds]
     epsilon, delta = claim
-    rule = best_threshold(scores[0][:half], scores[1][:half], delta, GAMMA)
+    rule = best_threshold_rule(scores[0][:half], scores[1][:half], delta, GAMMA)
     wrong, missed = rule.errors(scores[0][half:], scores[1][half:])
     sizes = [len(score) - half for score in scores]
     bound = epsilon_lower_bound(wrong, sizes[0], missed, sizes[1], delta, GAMMA)

@@ -27,7 +27,7 @@ from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemov
 from dfl_unlearn.unlearning.methods.rewind import certificate
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
 from dfl_unlearn.unlearning.protocols.rr_du.token import Token
-from dfl_unlearn.unlearning.requests import dissemination
+from dfl_unlearn.unlearning.requests import adoption_and_recovery
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,7 +144,7 @@ def mean_distance():
 
 def always_part():
     """Every visit reads forgotten rows, though a hidden coin is credited."""
-    return mock.patch.object(Token, "_visit_is_sampled", return_value=True)
+    return mock.patch.object(Token, "_visit_reads_forget_set", return_value=True)
 
 
 def full_batches():
@@ -178,7 +178,7 @@ def momentum_kept():
             run, data, replace(state, slots=run.state.slots), rounds
         )
 
-    return mock.patch.object(dissemination, "continue_training", broken)
+    return mock.patch.object(adoption_and_recovery, "continue_training", broken)
 
 
 def record_kept():
@@ -223,7 +223,7 @@ def straggler(honest):
     @contextmanager
     def planted():
         with (
-            mock.patch.object(dissemination, "continue_training", old_model),
+            mock.patch.object(adoption_and_recovery, "continue_training", old_model),
             mock.patch.object(Transport, "exchange", old_stamp),
         ):
             yield
@@ -249,7 +249,7 @@ def rejoined(honest):
     @contextmanager
     def planted():
         with (
-            mock.patch.object(dissemination, "continue_training", averaged),
+            mock.patch.object(adoption_and_recovery, "continue_training", averaged),
             mock.patch.object(Transport, "correct", away),
         ):
             yield

@@ -10,7 +10,7 @@ from flower import test_app_guards as guards
 from dfl_unlearn import LocalSteps
 from dfl_unlearn.engine.rounds import round_recorder
 from dfl_unlearn.engine.rounds.local_training import LocalWork
-from dfl_unlearn.flower import client_steps, server_strategies
+from dfl_unlearn.flower import client_as_local_update, server_based_training
 from dfl_unlearn.simulation.folder import serialization
 from dfl_unlearn.tracing import exact_influence, supported_trainers
 from dfl_unlearn.unlearning.protocols.at_peer import network_rewind
@@ -27,15 +27,15 @@ def retraining_in_the_contract():
 # The guard's place and name, what stands there instead, and the test that notices.
 REMOVED = {
     "rows are not counted": (
-        (client_steps, "_check_sample_count", giving(None)),
+        (client_as_local_update, "_check_sample_count", giving(None)),
         guards.test_an_app_that_ignores_a_request_is_found,
     ),
     "trust in the app is not told": (
-        (client_steps.AppSteps, "trusted", None),
+        (client_as_local_update.AppSteps, "trusted", None),
         guards.test_an_app_that_hides_it_gets_no_exact_claim,
     ),
     "trust in the strategy is not told": (
-        (server_strategies.FlowerStrategy, "trusted", None),
+        (server_based_training.FlowerStrategy, "trusted", None),
         retraining_in_the_contract,
     ),
     "rewinding does not ask": (
@@ -43,15 +43,15 @@ REMOVED = {
         guards.test_the_network_is_not_rewound,
     ),
     "the derivative does not ask": (
-        (supported_trainers, "theory_violation", giving("")),
+        (supported_trainers, "why_dsgd_theory_fails", giving("")),
         guards.test_influence_has_no_derivative,
     ),
     "the bound does not ask": (
-        (exact_influence, "theory_violation", giving("")),
+        (exact_influence, "why_dsgd_theory_fails", giving("")),
         guards.test_influence_has_no_bound,
     ),
     "the record passes for D-SGD's": (
-        (round_recorder, "theory_violation", giving("")),
+        (round_recorder, "why_dsgd_theory_fails", giving("")),
         guards.test_influence_has_no_bound,
     ),
     "the record takes the model's constants": (
@@ -67,7 +67,7 @@ REMOVED = {
         guards.test_a_stored_run_goes_on_with_its_app,
     ),
     "a folder's app is imported": (
-        (client_steps.AppSteps, "stored", client_steps.AppSteps),
+        (client_as_local_update.AppSteps, "stored", client_as_local_update.AppSteps),
         guards.test_a_folder_never_imports_its_app,
     ),
 }
@@ -82,6 +82,6 @@ def test_a_removed_guard_makes_its_test_fail(fault, tmp_path_factory):
         test(*(tmp_path_factory.mktemp(n) for n in inspect.signature(test).parameters))
 
     run()
-    failures = AssertionError, pytest.fail.Exception, client_steps.AppError
+    failures = AssertionError, pytest.fail.Exception, client_as_local_update.AppError
     with mock.patch.object(*switch), pytest.raises(failures):
         run()

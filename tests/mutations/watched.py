@@ -194,13 +194,13 @@ def reads_too_often(seed):
         max_visits=16,  # always as many: their noise is calibrated once
         residual_cap=500.0,
     )
-    forgotten = Token._forget_gradient
+    forgotten = Token._mean_clipped_forget_gradient
 
     def counted(self, theta):
         taken.append(1)
         return forgotten(self, theta)
 
-    with mock.patch.object(Token, "_forget_gradient", counted):
+    with mock.patch.object(Token, "_mean_clipped_forget_gradient", counted):
         outcome = unlearn(run, SMALL, protocol)
     visits = int(outcome.info["visits"]) - 1
     return detectors.participation_check(len(taken), visits, rate)
@@ -317,7 +317,7 @@ def other_rows_forgotten(seed):
 def crash_forgets(seed):
     """A crash after some message left; the ledger is read again from its file."""
     run, sent = ridge_run(), []
-    step = Transport._step
+    step = Transport._retransmit_until_delivered
 
     def fails(self, kind, edges, payload_bytes, **more):
         if kind == "noised model" and edges:
@@ -329,7 +329,10 @@ def crash_forgets(seed):
     with tempfile.TemporaryDirectory() as place:
         folder = Path(place) / "run"
         saved = run.save(folder)
-        with mock.patch.object(Transport, "_step", fails), suppress(KeyboardInterrupt):
+        with (
+            mock.patch.object(Transport, "_retransmit_until_delivered", fails),
+            suppress(KeyboardInterrupt),
+        ):
             unlearn(saved, r4_request(), NewtonFisher(), folder=folder)
         assert sent
         path = folder / "outcomes" / "r0.newton-fisher" / "ledger.jsonl"

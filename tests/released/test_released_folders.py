@@ -20,7 +20,7 @@ from dfl_unlearn.cli import app
 from dfl_unlearn.unlearning.storage import replay
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
-from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
+from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 HERE = Path(__file__).parent
 EXPECTED = json.loads((HERE / "expected.json").read_text())
@@ -97,7 +97,7 @@ def test_committed_requests_are_replayed_to_the_stored_state(expected, monkeypat
     monkeypatch.setattr(FolderOutbox, "keep", lambda *_: None)
     before = load_run("committed").state.params
     Path("committed/state/final.safetensors").unlink()
-    after = resume_replaying("committed").state.params
+    after = resume_and_replay_requests("committed").state.params
     assert (after - before).norm() <= ACROSS_PROCESSORS * before.norm()
 
 

@@ -15,7 +15,7 @@ from dfl_unlearn.errors import InvalidArgumentError, StoreWriteError
 from dfl_unlearn.reporting.html.run import run_page
 from dfl_unlearn.reporting.report import report_page, write_report
 from dfl_unlearn.reporting.results.protocol_comparison import comparison_tables
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.unlearning.apply import unlearn
 

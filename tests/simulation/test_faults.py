@@ -21,7 +21,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
     StoreWriteError,
 )
-from dfl_unlearn.simulation.folder.log import log_records
+from dfl_unlearn.simulation.folder.log import read_intact_log_records
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 ROWS = [{"type": "metric", "round": i, "value": i / 7} for i in range(100)]
@@ -404,7 +404,7 @@ def test_what_the_package_logs_while_a_folder_is_held_is_in_its_log(folder):
         logger.warning("peer %d\x1b[31m is slow", 3)
         logging.getLogger("another").warning("not ours")
     logger.warning("after")
-    found = list(log_records(folder.path("log.jsonl")))
+    found = list(read_intact_log_records(folder.path("log.jsonl")))
     assert [r["message"] for r in found] == ["peer 3[31m is slow"]
     assert found[0]["level"] == "WARNING"
     assert found[0]["logger"] == "dfl_unlearn.somewhere"
@@ -420,7 +420,7 @@ def test_a_line_of_the_log_that_was_cut_short_is_skipped(folder):
     place.write_bytes(place.read_bytes()[:-9])
     with folder.locked():
         logger.warning("three")
-    assert [r["message"] for r in log_records(place)] == ["one", "three"]
+    assert [r["message"] for r in read_intact_log_records(place)] == ["one", "three"]
 
 
 def test_a_log_that_cannot_be_written_ends_nothing(folder):

@@ -14,7 +14,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfl_unlearn._core.files.atomic import make_folder, together
+from dfl_unlearn._core.files.atomic_write import make_folder, together
 from dfl_unlearn._core.files.checksummed_lines import encode_line, encode_lines
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
 from dfl_unlearn.errors import (

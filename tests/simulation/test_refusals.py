@@ -10,7 +10,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.rejected_attempts import ASKED_AGAIN, FILE, Refusals
 from dfl_unlearn.errors import ResidualExceedsCapError
-from dfl_unlearn.experiment.run_unlearning import run_trials
+from dfl_unlearn.experiment.run_unlearning import try_protocols_on_requests
 from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
@@ -107,7 +107,7 @@ def test_what_an_experiment_lists_is_fixed_before_any_refusal(tmp_path):
     asked = replace(REQUEST.resolve(DATA), request_id="r0")
 
     def tried():
-        return run_trials(
+        return try_protocols_on_requests(
             load_run(run.folder, data=DATA),
             [asked],
             [TIGHT, NewtonFisher()],

@@ -8,7 +8,7 @@ from dfl_unlearn import load_run
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.tracing.exact_influence import best_influence, track_influence

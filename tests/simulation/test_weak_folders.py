@@ -10,7 +10,7 @@ import pytest
 
 from dfl_unlearn._core.files import filesystem
 from dfl_unlearn.errors import RunLockedError, StoreWriteError, UnsafeFormatError
-from dfl_unlearn.simulation.folder.log import log_records
+from dfl_unlearn.simulation.folder.log import read_intact_log_records
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 UNABLE = [errno.EINVAL, errno.ENOTSUP, errno.ENOSYS]
@@ -63,7 +63,7 @@ def test_without_locks_folders_are_used_and_it_is_said_once(
     (message,) = said(caplog)
     assert "x/demo does not support locks" in message
     assert "start only one at a time" in message
-    (noted,) = log_records(tmp_path / "x" / "demo" / "log.jsonl")
+    (noted,) = read_intact_log_records(tmp_path / "x" / "demo" / "log.jsonl")
     assert noted["message"] == message
 
 
@@ -157,7 +157,9 @@ def test_the_log_of_a_folder_is_written_where_nothing_is_supported(
     folder = RunFolder.create(tmp_path, "demo")
     with folder.locked():
         logging.getLogger("dfl_unlearn.tests").warning("heard")
-    heard = [entry["message"] for entry in log_records(folder.path("log.jsonl"))]
+    heard = [
+        entry["message"] for entry in read_intact_log_records(folder.path("log.jsonl"))
+    ]
     assert heard[-1] == "heard"
 
 

@@ -12,7 +12,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.topology.files import load_topology, save_graph
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.inputs import as_topology
+from dfl_unlearn.topology.input_conversion import as_topology
 
 RING = nx.to_numpy_array(nx.cycle_graph(6))
 

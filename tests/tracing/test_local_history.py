@@ -11,7 +11,10 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.tracing.local_history import known_constants, peer_history
+from dfl_unlearn.tracing.local_history import (
+    known_objective_constants,
+    peer_training_history,
+)
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
@@ -59,7 +62,7 @@ def network(
 
 
 def history(**fields):
-    return peer_history(network(**fields), 0)
+    return peer_training_history(network(**fields), 0)
 
 
 def test_public_bounds_on_rows_prove_the_constants():
@@ -104,25 +107,27 @@ def gone(run, *numbers):
 def test_rows_that_go_are_not_looked_at():
     run = network(lengths=(2.0, 3.0, 4.0))
     run.data.store.inputs[0] *= 10  # the longest row of all, of peer 0
-    there = known_constants(run, 0)["gradient_bound"]
-    constant = known_constants(run, 0, gone(run, 0))["gradient_bound"]
+    there = known_objective_constants(run, 0)["gradient_bound"]
+    constant = known_objective_constants(run, 0, gone(run, 0))["gradient_bound"]
     assert there.value == pytest.approx(10 * constant.value)
     assert (constant.source, constant.state) == ("assumed", "violated")
     # Nor are those that went before.
     once = unlearn(run, ForgetRequest.samples(0, [0]), Retrain()).as_run()
-    later = known_constants(once, 0, gone(once, 1))["gradient_bound"]
+    later = known_objective_constants(once, 0, gone(once, 1))["gradient_bound"]
     assert later.value == constant.value
 
 
 def test_where_all_of_a_peers_rows_go_those_of_the_others_are_looked_at():
     run = network(lengths=(2.0, 3.0, 4.0))
-    own = known_constants(run, 2)["gradient_bound"].value
-    others = known_constants(run, 2, gone(run, *range(24, 36)))["gradient_bound"]
+    own = known_objective_constants(run, 2)["gradient_bound"].value
+    others = known_objective_constants(run, 2, gone(run, *range(24, 36)))[
+        "gradient_bound"
+    ]
     assert others.value == pytest.approx(own * 3 / 4)
     assert others.state == "violated"  # they are longer than any that stays
-    short = known_constants(run, 0, gone(run, *range(12)))["gradient_bound"]
+    short = known_objective_constants(run, 0, gone(run, *range(12)))["gradient_bound"]
     assert (short.source, short.state) == ("assumed", "held")
-    assert known_constants(run, 0, gone(run, *range(36))) == {}
+    assert known_objective_constants(run, 0, gone(run, *range(36))) == {}
 
 
 def test_clipping_bounds_gradients_and_takes_convexity_from_softmax():
@@ -161,7 +166,7 @@ def test_after_a_request_the_recipe_is_left_without_states():
     run = network(batch_size=5, lr_schedule="cosine", steps=3)
     request = ForgetRequest.samples(peer=0, indices=[1])
     left = unlearn(run, request, Retrain()).as_run()
-    before, after = peer_history(run, 0), peer_history(left, 0)
+    before, after = peer_training_history(run, 0), peer_training_history(left, 0)
     assert before.checkpoints
     assert not after.checkpoints
     assert (after.steps, after.samples) == (before.steps, before.samples) == (6, 12)
@@ -171,6 +176,6 @@ def test_after_a_request_the_recipe_is_left_without_states():
     elsewhere = TrainedRun.from_states(
         run.topology, run.data, run.model, run.state.params
     )
-    assert peer_history(elsewhere, 0) is None
+    assert peer_training_history(elsewhere, 0) is None
     left = unlearn(elsewhere, request, FineTune(rounds=1)).as_run()
-    assert peer_history(left, 0) is None
+    assert peer_training_history(left, 0) is None

@@ -25,7 +25,10 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain, simulate
 from dfl_unlearn.topology.files import load_topology
-from dfl_unlearn.tracing.independent_trainings import continue_replicas, train_replicas
+from dfl_unlearn.tracing.independent_trainings import (
+    continue_replicas,
+    retrain_replicas_from_scratch,
+)
 
 SIZES = [5, 9, 17, 3, 8, 30, 12, 7]
 
@@ -83,7 +86,7 @@ def test_a_replica_is_the_run_alone_bit_for_bit(name, block):
     data = blobs(SIZES)
     model = models.build("logistic", input_shape=(6,), num_classes=3, l2=0.05)
     run = simulate(load_topology("ring", n=8), data, model, CASES[name])
-    together = train_replicas(run, trees(5), block=block)
+    together = retrain_replicas_from_scratch(run, trees(5), block=block)
     assert together.params.shape == (5, 8, model.size)
     for tree, params in zip(trees(5), together.params, strict=True):
         alone = retrain(run.replaced(rng=tree), data)
@@ -100,7 +103,7 @@ def test_other_kernels_agree(kernel):
     model = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(4,))
     config = replace(CASES["atc"], kernel=kernel)
     run = simulate(load_topology("ring", n=8), data, model, config)
-    together = train_replicas(run, trees(2))
+    together = retrain_replicas_from_scratch(run, trees(2))
     for tree, params in zip(trees(2), together.params, strict=True):
         alone = retrain(run.replaced(rng=tree), data)
         # vmap's products may be cut differently where more rows lie together.
@@ -119,7 +122,7 @@ def test_private_training_agrees_to_the_last_bits(form):
         evaluate_every=0,
     )
     run = simulate(load_topology("ring", n=8), data, model, config)
-    together = train_replicas(run, trees(5), block=3)
+    together = retrain_replicas_from_scratch(run, trees(5), block=3)
     for tree, params in zip(trees(5), together.params, strict=True):
         alone = retrain(run.replaced(rng=tree), data)
         # Batches of other sizes are padded to one: sums over more zeros.
@@ -155,7 +158,7 @@ def test_a_replica_that_diverges_is_named():
     run = simulate(load_topology("ring", n=8), data, model, config)
     wild = replace(config, local=LocalSteps(learning_rate=1e30), rounds=9)
     with pytest.raises(NumericalError, match="replica 0 became non-finite by round 9"):
-        train_replicas(run.replaced(config=wild), trees(2))
+        retrain_replicas_from_scratch(run.replaced(config=wild), trees(2))
 
 
 def test_progress_counts_every_replica():
@@ -163,6 +166,6 @@ def test_progress_counts_every_replica():
     model = models.build("logistic", input_shape=(6,), num_classes=3, l2=0.05)
     run = simulate(load_topology("ring", n=8), data, model, CASES["atc"])
     seen = []
-    train_replicas(run, trees(5), block=2, progress=seen.append)
+    retrain_replicas_from_scratch(run, trees(5), block=2, progress=seen.append)
     assert seen == [2, 2, 1]
     assert np.sum(seen) == 5

@@ -6,7 +6,7 @@ from networks import blobs
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.rounds.gossip import mix
+from dfl_unlearn.engine.rounds.gossip_averaging import mix
 from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate

@@ -127,7 +127,9 @@ def test_the_budget_refuses_before_anything_is_computed_or_sent(monkeypatch):
     digest, entries = state_digest(run.state), run.ledger.entries
     keep, head = run.data.keep.copy(), run.ledger.head
     sent = []
-    monkeypatch.setattr(Transport, "_step", lambda *step: sent.append(step))
+    monkeypatch.setattr(
+        Transport, "_retransmit_until_delivered", lambda *step: sent.append(step)
+    )
     monkeypatch.setattr(Transport, "all_reduce", lambda *step: sent.append(step))
     monkeypatch.setattr(Transport, "send", lambda *step: sent.append(step))
     monkeypatch.setattr(
@@ -290,7 +292,7 @@ def test_a_peer_that_is_left_out_of_the_charge_is_found(monkeypatch):
     from dfl_unlearn.unlearning.protocols.newton import pipeline as newton_steps
 
     monkeypatch.setattr(
-        newton_steps, "observers_of", lambda run, request: ("peer:0", "peer:2")
+        newton_steps, "release_recipients", lambda run, request: ("peer:0", "peer:2")
     )
     outcome = unlearn(trained(), REQUESTS["samples"], NEWTON)
     assert mischarged(outcome) == {"peer:3"}

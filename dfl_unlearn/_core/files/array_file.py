@@ -23,11 +23,11 @@ from numpy.lib import format as npy
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.corruption import SENSELESS
+from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.safetensors_io import DTYPES as KINDS
 from dfl_unlearn._core.files.safetensors_io import MAX_HEADER
 from dfl_unlearn._core.files.strict_json import from_json
-from dfl_unlearn._core.limits import LOAD_BYTES
+from dfl_unlearn._core.run_size_limits import LOAD_BYTES
 from dfl_unlearn.errors import (
     InputFileError,
     InputTooLargeError,

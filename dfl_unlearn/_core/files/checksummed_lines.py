@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import (
+from dfl_unlearn._core.files.atomic_write import (
     append_to_file,
     from_json,
     to_json,
     write_file,
     writing,
 )
-from dfl_unlearn._core.files.filesystem import open_file, sync, sync_folder
+from dfl_unlearn._core.files.filesystem import flush_to_disk, open_file, sync_folder
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     RunLockedError,
@@ -210,7 +210,7 @@ class ChecksummedLog:
                     handle = open_file(self.place, os.O_WRONLY)
                     try:
                         os.ftruncate(handle, offset)
-                        sync(handle, self.place)
+                        flush_to_disk(handle, self.place)
                     finally:
                         os.close(handle)
         except RunLockedError:

@@ -13,13 +13,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from dfl_unlearn._core.files.atomic import create_file, writing
+from dfl_unlearn._core.files.atomic_write import create_new_file, writing
 from dfl_unlearn._core.files.filesystem import (
     PUT_OFF,
+    flush_to_disk,
     is_flush_deferred,
     open_file,
     start_writeback,
-    sync,
     sync_folder,
 )
 
@@ -56,7 +56,7 @@ def flush_now() -> None:
             unflushed.flush()
 
 
-def flush_leftovers(folder: Path) -> None:
+def flush_after_killed_process(folder: Path) -> None:
     """Flush files left unflushed by a killed process, before writing more."""
     if not is_flush_deferred(folder) and _marker_path(folder).exists():
         with writing(folder):
@@ -118,7 +118,7 @@ def _write_unflushed_marker(folder: Path) -> bool:
         return False
     with writing(marker):
         marker.unlink(missing_ok=True)
-        create_file(marker, start)
+        create_new_file(marker, start)
         sync_folder(marker.parent)
     return True
 
@@ -135,7 +135,7 @@ def _flush_tree(folder: Path) -> None:
                 closing.callback(os.close, handles[path])
                 start_writeback(handles[path])
             for path, handle in handles.items():
-                sync(handle, path)
+                flush_to_disk(handle, path)
     for home, *_ in reversed(tree):
         sync_folder(home)
 

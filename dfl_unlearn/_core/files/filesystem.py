@@ -56,7 +56,7 @@ def is_flush_deferred(path: str | Path) -> bool:
     return later is not None and later(path)
 
 
-def sync(handle: int, path: str | Path) -> None:
+def flush_to_disk(handle: int, path: str | Path) -> None:
     """Flush a file's content, or a folder's entries, to disk."""
     if is_flush_deferred(path):
         return
@@ -69,9 +69,11 @@ def sync(handle: int, path: str | Path) -> None:
 
 
 def start_writeback(handle: int) -> None:
-    """Start writing a file to disk, so that a later ``sync`` waits less."""
+    """Start writing a file to disk, so that a later ``flush_to_disk`` waits less."""
     if hasattr(os, "posix_fadvise"):
-        with suppress(OSError):  # only a hint; a real failure recurs in ``sync``
+        with suppress(
+            OSError
+        ):  # only a hint; a real failure recurs in ``flush_to_disk``
             os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
@@ -87,7 +89,7 @@ def sync_folder(path: str | Path) -> None:
         _warn_once("cannot flush: a power failure may lose the newest files", path)
         return
     try:
-        sync(handle, path)
+        flush_to_disk(handle, path)
     finally:
         os.close(handle)
 

@@ -33,7 +33,7 @@ from scipy.linalg import cho_factor, cho_solve
 from scipy.sparse import csr_array
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import DENSE_PEERS, LOAD_BYTES, check_limit
+from dfl_unlearn._core.run_size_limits import DENSE_PEERS, LOAD_BYTES, check_limit
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
@@ -72,7 +72,7 @@ def observable_dp_rounds(
     return seen
 
 
-def linear_view_mu(
+def linear_view_gdp_mu(
     weights: csr_array | NDArray[np.float64],
     *,
     source: int,

@@ -32,7 +32,7 @@ from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import csr_array
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import DENSE_PEERS, check_limit
+from dfl_unlearn._core.run_size_limits import DENSE_PEERS, check_limit
 from dfl_unlearn.accounting.gaussian import compose_gaussians
 from dfl_unlearn.accounting.mechanisms import check_scale
 from dfl_unlearn.accounting.rdp_conversion import rdp_gaussian

@@ -19,7 +19,7 @@ from typing import Any, Literal, TypeAlias, get_args
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.corruption import SENSELESS
+from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     GaussianMechanism,
@@ -353,7 +353,7 @@ def decode_entry(line: bytes, seq: int, prev: str, place: str) -> LedgerEntry:
         ) from error
 
 
-def has_trailing_bytes(tail: bytes) -> bool:
+def has_bytes_after_full_line(tail: bytes) -> bool:
     """Return whether unterminated text holds a complete line followed by more.
 
     An interrupted write leaves only a prefix of one line, so True means that the file

@@ -20,7 +20,22 @@ from pathlib import Path
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.gaussian import gaussian_delta
+from dfl_unlearn.accounting.ledger.append_only_file import Journal, read_journal
 from dfl_unlearn.accounting.ledger.budget import PrivacyBudget, filter_order_for
+from dfl_unlearn.accounting.ledger.composition import (
+    LedgerRow,
+    account_rows,
+    composed_gdp_mu,
+    composed_rdp_curve,
+    entries_by_observer,
+    entries_by_request,
+    entries_seen_by,
+    format_rows,
+    full_collusion_observer,
+    group_epsilon,
+    observer_sort_key,
+    total_epsilon,
+)
 from dfl_unlearn.accounting.ledger.entries import (
     EVERYONE,
     START,
@@ -33,7 +48,7 @@ from dfl_unlearn.accounting.ledger.entries import (
     check_owner,
     colluding_observer_id,
     encode_entry,
-    has_trailing_bytes,
+    has_bytes_after_full_line,
     observer_peers,
 )
 from dfl_unlearn.accounting.ledger.entry_index import (
@@ -42,22 +57,7 @@ from dfl_unlearn.accounting.ledger.entry_index import (
     mechanism_mismatch_message,
     parse_ledger_lines,
 )
-from dfl_unlearn.accounting.ledger.journal import Journal, read_journal
 from dfl_unlearn.accounting.ledger.release_log import Outbox
-from dfl_unlearn.accounting.ledger.totals import (
-    LedgerRow,
-    account_rows,
-    entries_by_observer,
-    entries_by_request,
-    entries_seen_by,
-    format_rows,
-    full_collusion_observer,
-    group_epsilon,
-    observer_sort_key,
-    total_curve,
-    total_epsilon,
-    total_mu,
-)
 from dfl_unlearn.accounting.mechanisms import Adjacency, Mechanism
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
 from dfl_unlearn.errors import (
@@ -344,7 +344,7 @@ class PrivacyLedger:
         default: Adjacency = "add_remove" if owner == EVERYONE else "unlearn"
         relation = all_own[0].mechanism.adjacency if all_own else default
         curves = [
-            total_curve(seen, relation)
+            composed_rdp_curve(seen, relation)
             for seen in self._entries_per_request(owner, observer, request)
         ]
         return reduce(RdpCurve.max, curves)
@@ -596,7 +596,7 @@ class PrivacyLedger:
         ledger._book, ledger._lines = parse_ledger_lines(lines, path.name), lines
         if expected_head is not None:
             check_chain_contains_head(lines, expected_head, path.name)
-        if has_trailing_bytes(tail):
+        if has_bytes_after_full_line(tail):
             raise LedgerCorruptError(
                 f"{path.name} line {len(lines) + 1}: must end after its checksum, got "
                 "more; the line was changed, restore the file from a copy"
@@ -675,7 +675,7 @@ class PrivacyLedger:
             checked.add((id(seen), cap))
             # Test delta at the limit instead of comparing a rounded-up epsilon with it,
             # so that a release calibrated to exactly the limit fits.
-            mu = total_mu(seen) if self.filter_order is None else None
+            mu = composed_gdp_mu(seen) if self.filter_order is None else None
             if mu is not None and gaussian_delta(mu, cap) <= delta:
                 continue
             total = total_epsilon(seen, delta, order=self.filter_order)

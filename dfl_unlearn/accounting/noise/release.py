@@ -32,8 +32,8 @@ from dfl_unlearn.accounting.mechanisms import (
 from dfl_unlearn.accounting.noise.secure_noise import (
     MOST_STEPS_PER_STD,
     STEPS_PER_STD,
+    discrete_gaussian_grid_noise,
     from_grid,
-    grid_noise,
     grid_sensitivity,
     grid_spacing_for,
     to_grid,
@@ -284,11 +284,15 @@ class GaussianRelease:
             if sent is not None:  # sent by an interrupted attempt
                 return sent.to(value)
         if self.grid is None or steps is None:
-            noise = keyed_noise(entry, tuple(value.shape), rng).to(value.device)
+            noise = simulated_unit_noise(entry, tuple(value.shape), rng).to(
+                value.device
+            )
             noised = (value.double() + self.noise_std * noise).to(value)
         else:
             flush_now()  # a restarted sweep case would otherwise release again
-            steps += grid_noise(steps.shape, self.noise_std, self.grid)
+            steps += discrete_gaussian_grid_noise(
+                steps.shape, self.noise_std, self.grid
+            )
             noised = torch.from_numpy(from_grid(steps, self.grid)).to(value)
         if not torch.isfinite(noised).all():
             raise NumericalError(
@@ -300,7 +304,9 @@ class GaussianRelease:
         return noised
 
 
-def keyed_noise(entry: LedgerEntry, shape: tuple[int, ...], rng: RngTree) -> Tensor:
+def simulated_unit_noise(
+    entry: LedgerEntry, shape: tuple[int, ...], rng: RngTree
+) -> Tensor:
     """Return the simulated noise of a release, of standard deviation 1.
 
     Anyone with the seed can reproduce and subtract it, as tests and audits do.

@@ -159,7 +159,7 @@ def from_grid(steps: NDArray[np.int64], grid: float) -> NDArray[np.float64]:
     return value
 
 
-def grid_noise(
+def discrete_gaussian_grid_noise(
     shape: tuple[int, ...],
     noise_std: float,
     grid: float,

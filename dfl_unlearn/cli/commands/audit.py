@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn.cli.helpers import RayOptions, find_run_folder, with_execution_options
+from dfl_unlearn.cli.locate_and_run import (
+    RayOptions,
+    find_run_folder,
+    with_execution_options,
+)
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -22,7 +26,7 @@ from dfl_unlearn.cli.output import (
     common,
     json_text,
     print_error,
-    print_result,
+    print_even_if_quiet,
     print_results_path,
 )
 
@@ -106,7 +110,7 @@ def audit(
         show=not common.quiet,
     )
     if common.as_json:
-        print_result(json_text({"folder": str(trained.folder), "audits": found}))
+        print_even_if_quiet(json_text({"folder": str(trained.folder), "audits": found}))
     else:
         print_results_path(trained.folder / "outcomes")
     if any(audit["verdict"] == "refuted" for audit in found):
@@ -130,7 +134,7 @@ def run_audits(outcomes: "Sequence[Outcome]", **options: Any) -> list[dict[str, 
             continue
         found.append({"use": name, **json.loads(result.to_json())})
         if not common.as_json:
-            print_result(f"{name}:\n{result}\n")
+            print_even_if_quiet(f"{name}:\n{result}\n")
     if skipped and not found:
         raise skipped[0]
     return found

@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dfl_unlearn.cli.helpers import RayOptions, run_and_print, with_execution_options
+from dfl_unlearn.cli.locate_and_run import (
+    RayOptions,
+    run_and_print,
+    with_execution_options,
+)
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -21,11 +25,11 @@ from dfl_unlearn.cli.options import (
     Workers,
     set_common_options,
 )
-from dfl_unlearn.cli.output import common, print_block, print_info
+from dfl_unlearn.cli.output import common, print_info, print_paragraph
 
 if TYPE_CHECKING:
-    from dfl_unlearn.experiment.comparison import ProtocolComparison
-    from dfl_unlearn.reporting.html.runs.comparison import Example
+    from dfl_unlearn.experiment.compare_protocols import ProtocolComparison
+    from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
 
 _INTRODUCTION = """\
 Eight peers on a ring train a digit classifier by gossip, without a server.
@@ -82,7 +86,7 @@ def _print_exact_unlearning(result: "ProtocolComparison") -> None:
         "EXACT UNLEARNING of the same peer, with a different model: a least-squares "
         "classifier"
     )
-    print_block([heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)])
+    print_paragraph([heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)])
 
 
 def _describe_one_shot(result: "ProtocolComparison") -> str:
@@ -100,7 +104,7 @@ def _describe_one_shot(result: "ProtocolComparison") -> str:
 
 def _report_examples(exact: "Callable[[], ProtocolComparison]") -> "Iterator[Example]":
     """Yield the report's additional examples, each with its source code."""
-    from dfl_unlearn.reporting.html.runs.comparison import LeadExample
+    from dfl_unlearn.reporting.html.runs.headline_and_comparison import LeadExample
 
     yield LeadExample(
         "Exact unlearning of a backdoored peer with one broadcast",

@@ -21,9 +21,9 @@ from dfl_unlearn.cli.options import (
 from dfl_unlearn.cli.output import (
     common,
     json_text,
-    print_block,
+    print_even_if_quiet,
     print_info,
-    print_result,
+    print_paragraph,
     print_results_path,
 )
 
@@ -91,7 +91,7 @@ def flower(
     from dfl_unlearn._core.files.config_file import parse_override
     from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
     from dfl_unlearn.flower import run_app
-    from dfl_unlearn.flower.apps import load_app
+    from dfl_unlearn.flower.app_loading import load_app
     from dfl_unlearn.reporting.results.flower_app import AppView, check_output_folder
     from dfl_unlearn.simulation.folder.run_folder import RunFolder, runs_root
 
@@ -118,7 +118,7 @@ def flower(
     folder = view.save(out or RunFolder.create(runs, name).root)
     page = write_flower_app_report(folder, ("png",), None)
     if common.as_json:
-        print_result(
+        print_even_if_quiet(
             json_text(
                 {"folder": str(folder), "report": str(page), **_app_results_json(view)}
             )
@@ -135,10 +135,10 @@ def _print_app_results(view: "AppView") -> None:
         format_hops,
     )
 
-    print_result(f"{view.name}: {view.headline}")
+    print_even_if_quiet(f"{view.name}: {view.headline}")
     caption, rows = view.final_table()
     if rows[1:]:
-        print_result(f"\n{caption}\n{_format_columns(rows)}")
+        print_even_if_quiet(f"\n{caption}\n{_format_columns(rows)}")
     if view.measured:
         hops, rows = view.by_hop(), []
         most = max(hop.norm for hop in hops) or 1.0
@@ -148,14 +148,14 @@ def _print_app_results(view: "AppView") -> None:
             who = named if count <= 4 else f"{count} peers"
             bar = "#" * round(_BAR * hop.norm / most)
             rows.append([format_hops(hop.hops), who, f"{hop.norm:.3g}", bar])
-        print_result(
+        print_even_if_quiet(
             "\nChange in the models caused by the data of "
             f"{view.called(view.source_peer)} (measured, no "
             f"certificate)\n{_format_columns(rows)}"
         )
-    print_block(view.notes)
+    print_paragraph(view.notes)
     if not view.measured:
-        print_block(
+        print_paragraph(
             ["Next: add --forget-peer 0 to measure the influence of peer 0's data."]
         )
 

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn.cli.helpers import build_protocol_or_method
+from dfl_unlearn.cli.locate_and_run import build_protocol_or_method
 from dfl_unlearn.cli.options import AsJson, Debug, Quiet, set_common_options
-from dfl_unlearn.cli.output import common, display_path, print_info, print_result
+from dfl_unlearn.cli.output import common, display_path, print_even_if_quiet, print_info
 from dfl_unlearn.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -90,14 +90,14 @@ def graph(
     report = verifier.verify(done)
     page = write_verification(report, out)
     if common.as_json:
-        print_result(report.to_json())
+        print_even_if_quiet(report.to_json())
         return
     print_info(
         f"{method}: unlearned {report.request['nodes']} nodes and "
         f"{report.request['edges']} edges; test accuracy "
         f"{100 * report.accuracy_after:.1f} %"
     )
-    print_result(f"verdict: {report.label}")
+    print_even_if_quiet(f"verdict: {report.label}")
     for line in (*report.reasons, *report.flags, *report.conflicts, *report.notes):
         print_info(f"  {line.replace('_', ' ')}")
     print_info(f"certificate: {report.certificate}")

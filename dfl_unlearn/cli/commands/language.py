@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from dfl_unlearn.cli.helpers import build_protocol_or_method
+from dfl_unlearn.cli.locate_and_run import build_protocol_or_method
 from dfl_unlearn.cli.options import AsJson, Debug, Quiet, set_common_options
 from dfl_unlearn.cli.output import (
     common,
     display_path,
     json_text,
+    print_even_if_quiet,
     print_info,
-    print_result,
 )
 from dfl_unlearn.errors import InvalidArgumentError
 
@@ -81,7 +81,7 @@ def language(
     """
     set_common_options(None, as_json, quiet, debug)
     from dfl_unlearn._core import validate
-    from dfl_unlearn.engine.threads import limited_threads
+    from dfl_unlearn.engine.blas_threads import limited_threads
     from dfl_unlearn.language.dependencies import check_installed
     from dfl_unlearn.language.forget import forget as run
     from dfl_unlearn.language.models import free_folder
@@ -110,12 +110,12 @@ def language(
             "certificate": None,
             "notes": list(done.notes),
         }
-        examples = _example_answers(model, params, after, chosen, kept)
+        examples = _answers_before_and_after(model, params, after, chosen, kept)
     if out is not None:
         model.save(done.params, out)
         report["model"] = str(out)
     if common.as_json:
-        print_result(json_text(report))
+        print_even_if_quiet(json_text(report))
         return
     for part in ("forgotten", "others"):
         found = report[part]
@@ -128,7 +128,9 @@ def language(
         print_info(f"  {question}\n    before: {before}\n    after:  {then}")
     for note in done.notes:
         print_info(f"note: {note}")
-    print_result("certificate: none; no method for language models gives a guarantee")
+    print_even_if_quiet(
+        "certificate: none; no method for language models gives a guarantee"
+    )
     if out is not None:
         print_info(f"model: {display_path(out)}")
 
@@ -218,7 +220,7 @@ def _token_probabilities(
     return {"texts": len(texts), "before": likely[0], "after": likely[1]}
 
 
-def _example_answers(
+def _answers_before_and_after(
     model: "LanguageModel",
     before: "Tensor",
     after: "Tensor",

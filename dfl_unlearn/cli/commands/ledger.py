@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dfl_unlearn.cli.helpers import find_run_folder
+from dfl_unlearn.cli.locate_and_run import find_run_folder
 from dfl_unlearn.cli.options import AsJson, Debug, RunName, Runs, set_common_options
-from dfl_unlearn.cli.output import common, json_text, print_info, print_result
+from dfl_unlearn.cli.output import common, json_text, print_even_if_quiet, print_info
 
 if TYPE_CHECKING:
     from dfl_unlearn.accounting.bounds.prv_crosscheck import SecondOpinion
@@ -51,36 +51,36 @@ def ledger(
     """
     set_common_options(runs, as_json, False, debug)
 
-    from dfl_unlearn.accounting.ledger.totals import format_rows
+    from dfl_unlearn.accounting.ledger.composition import format_rows
     from dfl_unlearn.reporting.results.ledgers import RunLedgers
 
     books = RunLedgers.of(find_run_folder(run_name))
     if verify:
         heads = books.verify()
         if common.as_json:
-            print_result(json_text(heads))
+            print_even_if_quiet(json_text(heads))
         for title, head in heads.items() if not common.as_json else ():
-            print_result(
+            print_even_if_quiet(
                 f"{books.describe(title)}: {head['entries']} entries, chain intact"
             )
         return
     if second_opinion:
         both = _compare_accountants(books, delta)
-        print_result(json_text(asdict(both)) if common.as_json else str(both))
+        print_even_if_quiet(json_text(asdict(both)) if common.as_json else str(both))
         return
     found = books.rows(owner=owner, observer=observer, delta=delta)
     if common.as_json:
-        print_result(
+        print_even_if_quiet(
             json_text({k: [asdict(row) for row in rows] for k, rows in found.items()})
         )
         return
     for title, rows in found.items():
         if not rows:
-            print_result(f"{books.describe(title)}: no noisy release")
+            print_even_if_quiet(f"{books.describe(title)}: no noisy release")
             continue
-        print_result(f"{books.describe(title)}:")
+        print_even_if_quiet(f"{books.describe(title)}:")
         for line in format_rows(rows, rows[0].delta).split("\n"):
-            print_result(f"  {line}")
+            print_even_if_quiet(f"  {line}")
     if any(found.values()):
         print_info("")
         private = any(row.owner == "*" for rows in found.values() for row in rows)

@@ -6,7 +6,7 @@ import typer
 
 from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.cli.options import AsJson, Debug, set_common_options
-from dfl_unlearn.cli.output import common, json_text, print_result
+from dfl_unlearn.cli.output import common, json_text, print_even_if_quiet
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -53,29 +53,31 @@ def list_(
         )
     found = {k: describe_entries(load_registry(k)) for k in ([kind] if kind else KINDS)}
     if common.as_json:
-        print_result(json_text(found))
+        print_even_if_quiet(json_text(found))
         return
     for title, entries in found.items():
-        print_result(f"{title}:" if kind is None else f"{title} ({len(entries)})")
+        print_even_if_quiet(
+            f"{title}:" if kind is None else f"{title} ({len(entries)})"
+        )
         width = max((len(e["name"]) for e in entries), default=0)
         for entry in entries:
-            print_result(f"  {entry['name']:<{width}}  {entry['help']}")
+            print_even_if_quiet(f"  {entry['name']:<{width}}  {entry['help']}")
             if verbose:
                 for text in entry["fields"]:
-                    print_result(f"  {'':<{width}}    {text}")
+                    print_even_if_quiet(f"  {'':<{width}}    {text}")
                 if "uses" in entry:
-                    print_result(f"  {'':<{width}}    {_format_method(entry)}")
+                    print_even_if_quiet(f"  {'':<{width}}    {_format_method(entry)}")
                 for line in _format_trainer_support(entry):
-                    print_result(f"  {'':<{width}}    {line}")
-                print_result(f"  {'':<{width}}    in {entry['source']}")
+                    print_even_if_quiet(f"  {'':<{width}}    {line}")
+                print_even_if_quiet(f"  {'':<{width}}    in {entry['source']}")
         if title == "trainers" and verbose:
-            print_result(
+            print_even_if_quiet(
                 "  support is shown for default settings; --json gives the reasons"
             )
         if title == "topologies":
             from dfl_unlearn.topology.files import graph_names
 
-            print_result(
+            print_even_if_quiet(
                 f"  or a bundled graph: {', '.join(graph_names())}; or a graph file"
             )
 
@@ -145,8 +147,8 @@ def describe_entries(registry: "Registry[Any]") -> list[dict[str, Any]]:
                 "help": registry.help(name),
                 "fields": [_format_parameter(entry, p) for p in parameters],
                 "source": f"{entry.__module__}.{entry.__qualname__}",
-                **_describe_method(registry, name),
-                **_describe_trainer(registry, name),
+                **_method_capabilities(registry, name),
+                **_trainer_capabilities(registry, name),
             }
         )
     return rows
@@ -162,12 +164,12 @@ def _format_parameter(entry: Any, parameter: "Parameter") -> str:
     return str(parameter)
 
 
-def _describe_trainer(registry: "Registry[Any]", name: str) -> dict[str, Any]:
+def _trainer_capabilities(registry: "Registry[Any]", name: str) -> dict[str, Any]:
     """Return a trainer's influence modes and protocol support, at default settings."""
     if registry.kind != "trainers":
         return {}
     from dfl_unlearn.engine.config import SimulationConfig
-    from dfl_unlearn.tracing.supported_trainers import influence_modes
+    from dfl_unlearn.tracing.supported_trainers import supported_influence_modes
     from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 
     try:
@@ -176,13 +178,13 @@ def _describe_trainer(registry: "Registry[Any]", name: str) -> dict[str, Any]:
         return {}
     found = incompatibility_reasons(config)
     return {
-        "influence": influence_modes(config),
+        "influence": supported_influence_modes(config),
         "served_by": [protocol for protocol, why in found.items() if not why],
         "refused_by": {protocol: why for protocol, why in found.items() if why},
     }
 
 
-def _describe_method(registry: "Registry[Any]", name: str) -> dict[str, Any]:
+def _method_capabilities(registry: "Registry[Any]", name: str) -> dict[str, Any]:
     """Return a single-model method's requests, inputs and guarantee; else {}."""
     from dfl_unlearn.unlearning.single_model.interface import kinds_of, methods, uses_of
 

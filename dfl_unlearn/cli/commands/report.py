@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from dfl_unlearn._core.validate import safe_repr
-from dfl_unlearn.cli.helpers import find_run_folder
+from dfl_unlearn.cli.locate_and_run import find_run_folder
 from dfl_unlearn.cli.options import AsJson, Debug, Quiet, Runs, set_common_options
-from dfl_unlearn.cli.output import common, json_text, print_result
+from dfl_unlearn.cli.output import common, json_text, print_even_if_quiet
 from dfl_unlearn.errors import InvalidArgumentError
 
 
@@ -42,7 +42,7 @@ def report(
     from dfl_unlearn.experiment.run_unlearning import write_results
     from dfl_unlearn.experiment.schema import ReportSection
     from dfl_unlearn.reporting.results.flower_app import APP
-    from dfl_unlearn.reporting.results.sweep import PLAN
+    from dfl_unlearn.reporting.results.sweep_view import PLAN
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
     from dfl_unlearn.simulation.simulator import load_run
     from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
@@ -57,10 +57,12 @@ def report(
     folder = find_run_folder(run_name, apps=True)
     if (folder / APP).is_file():
         written = str(write_flower_app_report(folder, formats, out))
-        print_result(json_text({"report": written}) if common.as_json else written)
+        print_even_if_quiet(
+            json_text({"report": written}) if common.as_json else written
+        )
         return
     if (folder / PLAN).is_file():
-        report_sweep(folder, formats, out)
+        rewrite_sweep_report(folder, formats, out)
         return
     trained = load_run(folder)
     outcomes = load_outcomes(trained)
@@ -74,9 +76,9 @@ def report(
         out,
     )
     if common.as_json:
-        print_result(json_text({"report": str(page), "outcomes": len(outcomes)}))
+        print_even_if_quiet(json_text({"report": str(page), "outcomes": len(outcomes)}))
     else:
-        print_result(str(page))
+        print_even_if_quiet(str(page))
 
 
 def write_flower_app_report(
@@ -84,10 +86,10 @@ def write_flower_app_report(
 ) -> Path:
     """Write the figures and HTML report of a Flower app's run; return its path."""
     from dfl_unlearn.reporting.plots import plot
-    from dfl_unlearn.reporting.plots.animation import animate
-    from dfl_unlearn.reporting.plots.dispatch import APP_PLOTS
     from dfl_unlearn.reporting.plots.formats import FORMATS
+    from dfl_unlearn.reporting.plots.influence_animation import animate
     from dfl_unlearn.reporting.plots.paper.figure import render
+    from dfl_unlearn.reporting.plots.resolve_arguments import APP_PLOTS
     from dfl_unlearn.reporting.report import write_report
     from dfl_unlearn.reporting.results.flower_app import AppView
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -103,11 +105,13 @@ def write_flower_app_report(
     return write_report(view, out or place.path("report.html"))
 
 
-def report_sweep(folder: Path, formats: Sequence[str], out: Path | None) -> None:
+def rewrite_sweep_report(
+    folder: Path, formats: Sequence[str], out: Path | None
+) -> None:
     """Rewrite a sweep's tables, figures and HTML report, and print its path."""
     from dfl_unlearn.reporting.plots.sweeps import save_sweep_figures
     from dfl_unlearn.reporting.report import write_report
-    from dfl_unlearn.reporting.results.sweep import SweepView
+    from dfl_unlearn.reporting.results.sweep_view import SweepView
 
     if moving := sorted({"gif", "mp4"} & set(formats)):
         raise InvalidArgumentError(
@@ -119,6 +123,6 @@ def report_sweep(folder: Path, formats: Sequence[str], out: Path | None) -> None
     save_sweep_figures(view, folder / "figures", formats)  # type: ignore[arg-type]
     page = write_report(view, folder / "report.html" if out is None else out)
     if common.as_json:
-        print_result(json_text({"report": str(page), "cases": len(view.cases)}))
+        print_even_if_quiet(json_text({"report": str(page), "cases": len(view.cases)}))
     else:
-        print_result(str(page))
+        print_even_if_quiet(str(page))

@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from dfl_unlearn._core.validate import strip_control_chars
-from dfl_unlearn.cli.helpers import (
+from dfl_unlearn.cli.locate_and_run import (
     RayOptions,
     execution_from_options,
     find_run_folder,
@@ -29,9 +29,9 @@ from dfl_unlearn.cli.options import (
 from dfl_unlearn.cli.output import (
     common,
     json_text,
-    print_block,
+    print_even_if_quiet,
     print_info,
-    print_result,
+    print_paragraph,
     print_results_path,
 )
 
@@ -80,7 +80,7 @@ def resume(
     """
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.engine.config import ExecutionConfig
-    from dfl_unlearn.reporting.terminal import training_lines
+    from dfl_unlearn.reporting.terminal import training_result_lines
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
     from dfl_unlearn.simulation.simulator import resume as resume_run
 
@@ -117,9 +117,11 @@ def resume(
             )
             return
     if replay:
-        from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
+        from dfl_unlearn.unlearning.storage.state_recovery import (
+            resume_and_replay_requests,
+        )
 
-        trained = resume_replaying(folder, rounds=rounds, execution=execution)
+        trained = resume_and_replay_requests(folder, rounds=rounds, execution=execution)
     else:
         from dfl_unlearn.experiment import stored_callbacks
 
@@ -130,7 +132,7 @@ def resume(
             callbacks=stored_callbacks(folder),
         )
     if common.as_json:
-        print_result(
+        print_even_if_quiet(
             json_text(
                 {
                     "folder": str(trained.folder),
@@ -141,7 +143,7 @@ def resume(
         )
         return
     if trained.history is not None:
-        print_block(training_lines(trained))
+        print_paragraph(training_result_lines(trained))
     print_info("")
     print_info(f"Result checksum (digest): {trained.digest}")
     peer = trained.data.retained.nonzero()[0][0]

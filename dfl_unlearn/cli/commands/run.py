@@ -6,7 +6,11 @@ from typing import Annotated
 
 import typer
 
-from dfl_unlearn.cli.helpers import RayOptions, run_and_print, with_execution_options
+from dfl_unlearn.cli.locate_and_run import (
+    RayOptions,
+    run_and_print,
+    with_execution_options,
+)
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -20,7 +24,7 @@ from dfl_unlearn.cli.options import (
     Workers,
     set_common_options,
 )
-from dfl_unlearn.cli.output import common, json_text, print_result
+from dfl_unlearn.cli.output import common, json_text, print_even_if_quiet
 
 
 def run(
@@ -68,8 +72,8 @@ def run(
     from dfl_unlearn.experiment import (
         build_topology_data_model,
         check_requests,
+        experiment_to_dict,
         load_experiment,
-        to_config,
     )
 
     experiment = load_experiment(file, overrides or ())
@@ -82,7 +86,9 @@ def run(
     if dry_run:
         parts = build_topology_data_model(experiment, max_graph_mb=max_graph_mb)
         check_requests(experiment, *parts)
-        config = to_config(experiment)
-        print_result(json_text(config) if common.as_json else to_toml(config).rstrip())
+        config = experiment_to_dict(experiment)
+        print_even_if_quiet(
+            json_text(config) if common.as_json else to_toml(config).rstrip()
+        )
         return
     run_and_print(experiment, page=not no_report, max_graph_mb=max_graph_mb)

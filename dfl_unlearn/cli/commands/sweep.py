@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from dfl_unlearn._core.signals import StoppedError
+from dfl_unlearn._core.graceful_shutdown import StoppedError
 from dfl_unlearn._core.validate import one_of, safe_repr, strip_control_chars
 from dfl_unlearn.cli.options import (
     AsJson,
@@ -25,15 +25,15 @@ from dfl_unlearn.cli.output import (
     display_path,
     json_text,
     print_error,
+    print_even_if_quiet,
     print_info,
-    print_result,
     print_results_path,
 )
 from dfl_unlearn.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
     from dfl_unlearn.experiment.sweeps import Sweep
-    from dfl_unlearn.reporting.results.sweep import SweepView
+    from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 
 def sweep(
@@ -183,10 +183,10 @@ def list_cases(sweep: "Sweep") -> None:
     cases = sweep.cases()
     if common.as_json:
         listed = [{"case": c.name, "point": c.point, "seed": c.seed} for c in cases]
-        print_result(json_text({"name": sweep.name, "cases": listed}))
+        print_even_if_quiet(json_text({"name": sweep.name, "cases": listed}))
         return
     for case in cases:
-        print_result(f"{case.name}  {case}")
+        print_even_if_quiet(f"{case.name}  {case}")
     print_info(f"{len(cases)} cases")
 
 
@@ -203,9 +203,9 @@ def run_and_print_sweep(
 
     ``jobs`` defaults to one per core, and the graph file limit ``max_graph_mb`` to 256.
     """
-    from dfl_unlearn.engine.resources import default_worker_count
+    from dfl_unlearn.engine.available_resources import default_worker_count
     from dfl_unlearn.experiment.sweeps import failed_cases, run_sweep
-    from dfl_unlearn.reporting.results.sweep import SweepView
+    from dfl_unlearn.reporting.results.sweep_view import SweepView
     from dfl_unlearn.simulation.folder.run_folder import runs_root
 
     one_of(("processes", "ray"), **{"--engine": engine})
@@ -230,7 +230,9 @@ def run_and_print_sweep(
     failures = failed_cases(folder)
     failed = [failures[c.name] for c in view.cases if c.name in failures]
     if common.as_json:
-        print_result(json_text(_sweep_json(folder, view, [asdict(f) for f in failed])))
+        print_even_if_quiet(
+            json_text(_sweep_json(folder, view, [asdict(f) for f in failed]))
+        )
     else:
         done = sum(case.status == "done" for case in view.cases)
         print_info(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from dfl_unlearn._core.validate import safe_repr, strip_control_chars
-from dfl_unlearn.cli.helpers import build_protocol_or_method, find_run_folder
+from dfl_unlearn.cli.locate_and_run import build_protocol_or_method, find_run_folder
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -24,9 +24,9 @@ from dfl_unlearn.cli.output import (
     common,
     json_text,
     outcome_json,
+    print_even_if_quiet,
     print_info,
     print_outcome,
-    print_result,
     print_results_path,
 )
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
@@ -185,11 +185,13 @@ def unlearn(
             done.append(outcome_json(outcome, table) | {"committed": commit})
     finally:
         if common.as_json and 0 < len(done) < (1 if coalesce else len(requests)):
-            print_result(
+            print_even_if_quiet(
                 json_text({"outcomes": done})
             )  # those before the one that failed
     if common.as_json:
-        print_result(json_text(done[0] if len(done) == 1 else {"outcomes": done}))
+        print_even_if_quiet(
+            json_text(done[0] if len(done) == 1 else {"outcomes": done})
+        )
         return
     print_info("")
     if commit:

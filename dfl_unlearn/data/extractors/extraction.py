@@ -18,7 +18,7 @@ from dfl_unlearn.data.extractors.interface import (
     check_batch_independence,
     summarize_error,
 )
-from dfl_unlearn.data.formats.texts import PADDING
+from dfl_unlearn.data.formats.document_bytes_and_dates import PADDING
 from dfl_unlearn.errors import DataError, DflUnlearnError
 
 _KEPT_EVERY = 256  # samples between cache writes; a killed process loses these
@@ -59,7 +59,7 @@ def extract_features(
     ]
 
 
-def extract_batch(network: Network, rows: Tensor) -> Tensor:
+def extract_batch_features(network: Network, rows: Tensor) -> Tensor:
     """Return the features of one batch, float32 on the CPU."""
     try:
         with torch.no_grad():
@@ -98,10 +98,10 @@ def _compute_and_cache(
             taken = keys[begin : begin + size]
             # Pad to a full batch: rounding in a matrix product can depend on its size.
             batch = torch.stack([rows[taken[k % len(taken)]] for k in range(size)])
-            features = extract_batch(network, batch)
+            features = extract_batch_features(network, batch)
             if begin == 0:
                 last = len(taken) - 1
-                alone = extract_batch(network, batch[[last] * size])
+                alone = extract_batch_features(network, batch[[last] * size])
                 check_batch_independence(features[last], alone[0], last)
             for key, row in zip(taken, features.numpy(), strict=False):
                 found[key] = waiting[key] = row.tobytes()

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import interpolate
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 
@@ -97,7 +97,7 @@ class Preprocessing:
 
 def _as_images(rows: Tensor) -> Tensor:
     """Convert inputs to channels-first images in [0, 1]."""
-    x = as_features(rows, torch.float32)
+    x = as_float_inputs(rows, torch.float32)
     if x.ndim == 2 and (side := math.isqrt(x.shape[1])) ** 2 == x.shape[1]:
         x = x.reshape(-1, side, side)
     if x.ndim == 3:

@@ -12,7 +12,11 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.extractors.cache import feature_cache_key
-from dfl_unlearn.data.extractors.hub import import_optional, locate_model, model_digests
+from dfl_unlearn.data.extractors.hub_model_lookup import (
+    import_features_library,
+    locate_model,
+    model_digests,
+)
 from dfl_unlearn.data.extractors.image_preprocessing import Preprocessing
 from dfl_unlearn.data.extractors.interface import (
     Extractor,
@@ -21,7 +25,7 @@ from dfl_unlearn.data.extractors.interface import (
     pool_features,
     summarize_error,
 )
-from dfl_unlearn.data.formats.texts import unpack_texts
+from dfl_unlearn.data.formats.document_bytes_and_dates import padded_bytes_to_texts
 from dfl_unlearn.errors import DataError, DflUnlearnError, InputFileError
 
 _LOCAL = {"local_files_only": True, "trust_remote_code": False}
@@ -108,7 +112,7 @@ def _load_timm_encoder(folder: Path, options: FeatureOptions) -> Network:
         raise FileNotFoundError("model.safetensors")
     told = _read_json(folder / "config.json", {})["pretrained_cfg"]
     resized = options.pixels is not None and told.get("fixed_input_size")
-    module = import_optional("timm").create_model(
+    module = import_features_library("timm").create_model(
         f"local-dir:{folder}",
         pretrained=True,
         num_classes=0,
@@ -136,7 +140,7 @@ def _load_text_encoder(folder: Path, options: FeatureOptions) -> Network:
     pooling = _pooling_mode(folder)
 
     def network(rows: Tensor) -> Tensor:
-        ids = tokenizer(unpack_texts(rows), truncation=True, max_length=most)[
+        ids = tokenizer(padded_bytes_to_texts(rows), truncation=True, max_length=most)[
             "input_ids"
         ]
         found = []
@@ -184,7 +188,7 @@ def _read_json(path: Path, otherwise: Any) -> Any:
 @contextmanager
 def _quiet_transformers() -> Iterator[Any]:
     """Yield transformers with its progress bars and warnings switched off."""
-    transformers = import_optional("transformers")
+    transformers = import_features_library("transformers")
     log = transformers.logging
     level, bars = log.get_verbosity(), log.is_progress_bar_enabled()
     log.set_verbosity_error()

@@ -6,10 +6,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_features
-from dfl_unlearn._core.limits import LOAD_BYTES, check_limit
+from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.run_size_limits import LOAD_BYTES, check_limit
 from dfl_unlearn.data.extractors.interface import Extractor, FeatureOptions, Network
-from dfl_unlearn.data.formats.texts import unpack_texts
+from dfl_unlearn.data.formats.document_bytes_and_dates import padded_bytes_to_texts
 from dfl_unlearn.rng import RngTree
 
 _WIDTH = 512
@@ -22,7 +22,7 @@ def random_fourier_map(inputs: int, width: int, scale: float, seed: int) -> Netw
     phases = torch.from_numpy(generator.uniform(0, 2 * np.pi, width))
 
     def network(rows: Tensor) -> Tensor:
-        flat = as_features(rows, torch.float64).flatten(1)
+        flat = as_float_inputs(rows, torch.float64).flatten(1)
         return math.sqrt(2 / width) * torch.cos(flat @ directions + phases)
 
     return network
@@ -59,7 +59,7 @@ def ngram_extractor(options: FeatureOptions, rows: Tensor) -> Extractor:
     counts = HashingVectorizer(analyzer="char_wb", ngram_range=(3, 5), n_features=width)
 
     def network(rows: Tensor) -> Tensor:
-        return torch.from_numpy(counts.transform(unpack_texts(rows)).toarray())
+        return torch.from_numpy(counts.transform(padded_bytes_to_texts(rows)).toarray())
 
     return Extractor(
         name=f"{width} hashed n-grams", load=lambda: network, drawn=True, again=options

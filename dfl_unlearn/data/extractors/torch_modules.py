@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.extractors.cache import feature_cache_key
-from dfl_unlearn.data.extractors.extraction import extract_batch
+from dfl_unlearn.data.extractors.extraction import extract_batch_features
 from dfl_unlearn.data.extractors.image_preprocessing import Preprocessing
 from dfl_unlearn.data.extractors.interface import (
     Extractor,
@@ -24,7 +24,7 @@ from dfl_unlearn.data.extractors.pretrained import (
     load_preprocessing,
     with_preprocessing,
 )
-from dfl_unlearn.data.formats.texts import unpack_texts
+from dfl_unlearn.data.formats.document_bytes_and_dates import padded_bytes_to_texts
 from dfl_unlearn.errors import MissingDataError, UnknownNameError
 
 TORCHVISION = "torchvision/"
@@ -97,14 +97,20 @@ def custom_extractor(
     network = _wrap_text_encoder(given) if texts else _wrap_tensor_model(given, options)
     key = None
     if isinstance(given, nn.Module) and options.cache:
-        numbers = (*given.parameters(), *given.buffers(), extract_batch(network, probe))
+        numbers = (
+            *given.parameters(),
+            *given.buffers(),
+            extract_batch_features(network, probe),
+        )
         key = feature_cache_key(options, repr(given), hash_tensors(numbers))
     return Extractor(name=options.use, load=lambda: network, key=key)
 
 
 def _wrap_text_encoder(given: Callable[..., Any]) -> Network:
     encode = getattr(given, "encode", given)  # as in SentenceTransformer
-    return lambda rows: pool_features(torch.as_tensor(encode(unpack_texts(rows))))
+    return lambda rows: pool_features(
+        torch.as_tensor(encode(padded_bytes_to_texts(rows)))
+    )
 
 
 def _wrap_tensor_model(given: Any, options: FeatureOptions) -> Network:
@@ -121,7 +127,7 @@ def _wrap_tensor_model(given: Any, options: FeatureOptions) -> Network:
 
     def network(rows: Tensor) -> Tensor:
         rows = rows if prepare == Preprocessing() else prepare(rows)
-        return pool_features(given(as_features(rows, dtype).to(device)))
+        return pool_features(given(as_float_inputs(rows, dtype).to(device)))
 
     return network
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.functional import normalize, pad
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import INPUT_TYPES, TensorBatch
 from dfl_unlearn.data.extractors import random_features
@@ -25,14 +25,14 @@ from dfl_unlearn.data.extractors.cache import feature_cache_key
 from dfl_unlearn.data.extractors.extraction import extract_features, sample_hashes
 from dfl_unlearn.data.extractors.interface import Extractor, FeatureOptions, Network
 from dfl_unlearn.data.extractors.pretrained import pretrained_extractor
-from dfl_unlearn.data.extractors.provenance import extractor_assumption
+from dfl_unlearn.data.extractors.pretraining_assumptions import extractor_assumption
 from dfl_unlearn.data.extractors.torch_modules import (
     TORCHVISION,
     custom_extractor,
     hash_tensors,
     torchvision_extractor,
 )
-from dfl_unlearn.data.formats.texts import pack_texts
+from dfl_unlearn.data.formats.document_bytes_and_dates import texts_to_padded_bytes
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
 
@@ -88,11 +88,13 @@ def replace_with_features(
         assumption = _assume_public_centring(
             assumption, "test samples that may be the peers'"
         )
-    triggered = _triggered_test_set(data)
+    triggered = _backdoored_test_images(data)
     batches = [data.store, data.test, *(data.own_tests or ()), *triggered]
     parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
     features = extract_features(extractor, parts, options, texts=data.texts)
-    mapped = _fit_normalizer(None if centre is None else features.pop(), options.whiten)
+    mapped = _fit_unit_ball_map(
+        None if centre is None else features.pop(), options.whiten
+    )
     store, test, *others = (
         TensorBatch(mapped(x), batch.labels)
         for x, batch in zip(features, batches, strict=True)
@@ -186,7 +188,7 @@ def _convert_public_inputs(data: PeerData, public: Any) -> Tensor:
             if rows.shape[1:] == shape and rows.dtype in INPUT_TYPES and len(rows):
                 return rows
         elif not isinstance(public, str) and {type(x) for x in public} == {str}:
-            return pack_texts(public)
+            return texts_to_padded_bytes(public)
     except (TypeError, ValueError, RuntimeError):
         pass
     needed = (
@@ -208,10 +210,11 @@ def _check_disjoint_from_peers(data: PeerData, rows: Tensor, *, tests: bool) -> 
 
     Lowering the certificate's status instead would leak information about that sample.
     """
-    public = _content_hashes(rows, data.texts)
+    public = _dtype_independent_hashes(rows, data.texts)
     own = () if tests else data.own_tests or ()
     if any(
-        public & _content_hashes(each.inputs, data.texts) for each in (data.store, *own)
+        public & _dtype_independent_hashes(each.inputs, data.texts)
+        for each in (data.store, *own)
     ):
         raise DataError(
             f"{'test' if tests else 'public'}: must hold no sample of a peer, since "
@@ -220,11 +223,13 @@ def _check_disjoint_from_peers(data: PeerData, rows: Tensor, *, tests: bool) -> 
         )
 
 
-def _content_hashes(rows: Tensor, texts: bool) -> set[bytes]:
+def _dtype_independent_hashes(rows: Tensor, texts: bool) -> set[bytes]:
     """Return sample hashes that do not depend on the dtype."""
     if texts:
         return set(sample_hashes(rows, texts))
-    parts = (as_features(x, torch.float32) + 0.0 for x in rows.split(1024))  # no -0.0
+    parts = (
+        as_float_inputs(x, torch.float32) + 0.0 for x in rows.split(1024)
+    )  # no -0.0
     return {key for part in parts for key in sample_hashes(part, texts)}
 
 
@@ -236,7 +241,7 @@ def _assume_public_centring(known: Assumption, rows: str) -> Assumption:
     return replace(known, source="assumed", note=f"{known.note}; {note}")
 
 
-def _triggered_test_set(data: PeerData) -> list[TensorBatch]:
+def _backdoored_test_images(data: PeerData) -> list[TensorBatch]:
     """Return triggered test images; a trigger cannot be applied to features later."""
     if data.backdoor is None:
         return []
@@ -247,7 +252,7 @@ def _triggered_test_set(data: PeerData) -> list[TensorBatch]:
     return [TensorBatch(images, data.test.labels[index])]
 
 
-def _fit_normalizer(public: Tensor | None, whiten: int | None) -> Network:
+def _fit_unit_ball_map(public: Tensor | None, whiten: int | None) -> Network:
     """Return a map from features ``(R, K)`` to float64 vectors of norm at most 1.
 
     The mean of the features ``public`` is subtracted, and ``whiten`` of their principal

@@ -71,7 +71,7 @@ def detect_number_format(
     groups: dict[str, Cell] = {}
     unclear: dict[str, Cell] = {}
     for row, text in cells:
-        kind, mark = _classify_separator(normalize_number(text))
+        kind, mark = _decimal_or_thousands_mark(normalize_number(text))
         if mark:
             {"decimal": decimals, "groups": groups, "": unclear}[kind].setdefault(
                 mark, (row, text)
@@ -97,7 +97,7 @@ def detect_number_format(
     return NumberFormat(decimal=mark, groups=other in groups)
 
 
-def _classify_separator(text: str) -> tuple[str, str]:
+def _decimal_or_thousands_mark(text: str) -> tuple[str, str]:
     """Return the role of a number's mark (``decimal``, ``groups``, "") and the mark."""
     number = text.lstrip("+-").partition("e")[0].partition("E")[0]
     points, commas = number.count("."), number.count(",")

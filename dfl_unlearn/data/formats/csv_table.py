@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.text_file import read_utf8
-from dfl_unlearn._core.limits import LOAD_BYTES
+from dfl_unlearn._core.run_size_limits import LOAD_BYTES
 from dfl_unlearn.data.formats.csv_numbers import (
     NumberFormat,
     detect_number_format,

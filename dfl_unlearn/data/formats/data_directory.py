@@ -34,7 +34,7 @@ def search_folders(root: str | Path | None, below: str = "") -> list[Path]:
     return [folder / part for folder in roots for part in parts]
 
 
-def subset_indices(
+def random_subset_indices(
     total: int, count: int | None, *, argument: str, part: str
 ) -> NDArray[np.int64]:
     """Return the ascending indices of a deterministic random subset of a table.

@@ -13,17 +13,20 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, held_out
+from dfl_unlearn.data.formats.document_bytes_and_dates import (
+    earliest_date,
+    texts_to_padded_bytes,
+)
 from dfl_unlearn.data.formats.in_memory import (
     as_labels,
     frame_to_tensor,
     is_dataframe_or_series,
     polars_to_pandas,
 )
-from dfl_unlearn.data.formats.texts import earliest_date, pack_texts
 from dfl_unlearn.data.labels import (
-    check_not_regression,
     encode_labels,
     natural_sort_key,
+    reject_regression_like_labels,
     warn_similar_names,
 )
 from dfl_unlearn.errors import DataError
@@ -54,7 +57,7 @@ class ColumnRoles:
     date: str | None = None
 
 
-def from_frames(
+def dataset_from_dataframes(
     train: Any,
     test: Any,
     columns: ColumnRoles,
@@ -89,7 +92,9 @@ def from_frames(
             frame_to_tensor(place, frame)[0].float() for place, frame in coded.items()
         ]
     else:
-        texts = pack_texts(x for frame in frames.values() for x in frame[columns.text])
+        texts = texts_to_padded_bytes(
+            x for frame in frames.values() for x in frame[columns.text]
+        )
         parts = list(texts.split([len(frame) for frame in frames.values()]))
     if columns.date is not None:
         oldest = earliest_date(frames["the table"][columns.date], "date")
@@ -102,7 +107,7 @@ def from_frames(
     )
     if known.found and known.values is None:
         rows = sum(map(len, labels))
-        check_not_regression(
+        reject_regression_like_labels(
             f"label {validate.safe_repr(columns.label)}", rows, known.count
         )
     owners, names = _row_owners(frames, columns.peer)

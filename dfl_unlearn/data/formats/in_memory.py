@@ -1,8 +1,8 @@
 """Conversion of user-supplied arrays, lists, tables and PyTorch datasets to tensors.
 
-All user-supplied training and test data pass through ``read_samples``. Table columns
-are aligned by name. Labels are left unchanged until those of all peers are known (see
-``data.labels``).
+All user-supplied training and test data pass through ``samples_to_tensors``. Table
+columns are aligned by name. Labels are left unchanged until those of all peers are
+known (see ``data.labels``).
 
 Each item of a PyTorch dataset is read once, so a random transform is fixed at its first
 outcome. A few items are read again, and a warning is logged if they differ. A loader is
@@ -24,7 +24,7 @@ from torch.utils import data as torch_data
 from torch.utils.data import DataLoader, Dataset
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import empty_rows
+from dfl_unlearn._core.arrays import allocate_uninitialized
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.torchvision_bulk import read_images_in_bulk
 from dfl_unlearn.data.labels import Labels
@@ -72,7 +72,7 @@ class RawSamples:
         return len(self.inputs)
 
 
-def read_samples(
+def samples_to_tensors(
     place: str, given: Any, dtype: torch.dtype | None, coming: int = 0
 ) -> RawSamples:
     """Convert user-supplied samples to tensors with the dtypes of the store.
@@ -86,7 +86,7 @@ def read_samples(
     if isinstance(given, Dataset | DataLoader) or _is_list_of_pairs(given):
         found = _read_torch_dataset(place, given, coming)
     elif isinstance(given, tuple | list) and len(given) == 2:
-        found = _read_pair(place, *given)
+        found = _read_inputs_and_labels(place, *given)
     else:
         remedy = "give two arrays, or a PyTorch Dataset"
         if is_dataframe_or_series(given):
@@ -113,7 +113,7 @@ def read_samples(
     return replace(found, inputs=inputs, labels=labels)
 
 
-def align_parts(
+def align_column_order(
     places: Sequence[str], parts: list[RawSamples], trained: int
 ) -> list[RawSamples]:
     """Put all parts' columns in the order of the first, and check compatibility.
@@ -141,7 +141,9 @@ def align_parts(
 def concat_parts(parts: list[RawSamples], labels: Sequence[Tensor]) -> TensorBatch:
     """Concatenate one or more parts, emptying the list to free each as it is copied."""
     first = parts[0].inputs
-    inputs = empty_rows((sum(map(len, parts)), *first.shape[1:]), first.dtype)
+    inputs = allocate_uninitialized(
+        (sum(map(len, parts)), *first.shape[1:]), first.dtype
+    )
     begin = 0
     while parts:
         part = parts.pop(0)
@@ -233,7 +235,7 @@ def _convert_object_labels(place: str, array: NDArray[Any]) -> Labels:
     )
 
 
-def _read_pair(place: str, x: Any, y: Any) -> RawSamples:
+def _read_inputs_and_labels(place: str, x: Any, y: Any) -> RawSamples:
     """Read an ``(inputs, labels)`` pair of arrays, lists or tables."""
     if is_dataframe_or_series(x) and is_dataframe_or_series(y):
         _reject_permuted_index(place, polars_to_pandas(x), polars_to_pandas(y))
@@ -398,7 +400,7 @@ def _read_torch_dataset(place: str, given: Any, coming: int = 0) -> RawSamples:
     base, index = _unwrap_subsets(given)
     names = _class_names(base)
     if type(base) is torch_data.TensorDataset and collate is None:
-        inputs, labels = _split_item(place, base.tensors)
+        inputs, labels = _split_input_and_label(place, base.tensors)
         if index is not None:
             inputs, labels = inputs[index], labels[index]
         return RawSamples(
@@ -419,7 +421,7 @@ def _read_torch_dataset(place: str, given: Any, coming: int = 0) -> RawSamples:
         together = read_images_in_bulk(
             base,
             index,
-            lambda row: _to_array(_split_item(place, given[row])[0]),
+            lambda row: _to_array(_split_input_and_label(place, given[row])[0]),
             lambda rows, size: _check_free_memory(
                 place, rows + coming, size // rows * (rows + coming)
             ),
@@ -475,7 +477,7 @@ def _class_names(base: Any) -> tuple[str, ...] | None:
     return tuple(names) if texts and len(set(names)) == len(names) else None
 
 
-def _split_item(place: str, item: Any) -> Item:
+def _split_input_and_label(place: str, item: Any) -> Item:
     """Split an item into its input and label."""
     if isinstance(item, tuple | list) and len(item) == 2:
         return item[0], item[1]
@@ -510,14 +512,14 @@ def _read_items(
     place: str, given: Any, count: int, coming: int
 ) -> tuple[Tensor, Tensor | list[Any]]:
     """Read all inputs into one array shaped by the first; also return the labels."""
-    value, label = _split_item(f"{place}, sample 0", given[0])
+    value, label = _split_input_and_label(f"{place}, sample 0", given[0])
     first = _convert_first_input(place, _to_array(value))
     _check_free_memory(place, count + coming, (count + coming) * first.nbytes)
     inputs = np.empty((count, *first.shape), first.dtype)
     inputs[0] = first
     labels = [label]
     for row in range(1, count):
-        value, label = _split_item(f"{place}, sample {row}", given[row])
+        value, label = _split_input_and_label(f"{place}, sample {row}", given[row])
         array = _to_array(value)
         if array.shape != first.shape and array.size * first.size != 1:
             raise DataError(
@@ -562,7 +564,7 @@ def _read_with_collate(
     inputs: list[Tensor] = []
     labels: list[Any] = []
     for batch in _iter_chunks(given):
-        x, y = _split_item(place, collate(batch))
+        x, y = _split_input_and_label(place, collate(batch))
         inputs.append(torch.as_tensor(x).detach().cpu())
         labels.extend(y.tolist() if hasattr(y, "tolist") else y)
     shapes = {tuple(part.shape[1:]) for part in inputs}
@@ -584,7 +586,9 @@ def _warn_if_random_transform(place: str, given: Any, inputs: Tensor) -> None:
     """Warn if reading a few samples again reveals a random transform."""
     kept = inputs.numpy()
     for row in np.unique(np.linspace(0, len(kept) - 1, _PROBES, dtype=int)).tolist():
-        again = _to_array(_split_item(place, given[row])[0]).reshape(inputs.shape[1:])
+        again = _to_array(_split_input_and_label(place, given[row])[0]).reshape(
+            inputs.shape[1:]
+        )
         if not np.array_equal(again.astype(kept.dtype), kept[row]):
             _LOG.warning(
                 "%s: items differ between reads (random transforms); each sample is "

@@ -4,10 +4,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import LOAD_BYTES
+from dfl_unlearn._core.run_size_limits import LOAD_BYTES
 from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.formats.csv_table import read_csv
-from dfl_unlearn.data.formats.dataframes import ColumnRoles, from_frames
+from dfl_unlearn.data.formats.dataframes import ColumnRoles, dataset_from_dataframes
 from dfl_unlearn.errors import (
     InputFileError,
     InputTooLargeError,
@@ -62,7 +62,7 @@ def table(
     columns = ColumnRoles(
         label=label, peer=peer, features=features, one_hot=one_hot, text=text, date=date
     )
-    return from_frames(
+    return dataset_from_dataframes(
         read_table(file, columns, decimal=decimal),
         None if test is None else read_table(test, columns, decimal=decimal, test=True),
         columns,
@@ -110,7 +110,7 @@ def load_table_dataset(
         else each
         for k, each in enumerate((table, test))
     ]
-    return from_frames(read[0], read[1], columns, **options), None
+    return dataset_from_dataframes(read[0], read[1], columns, **options), None
 
 
 def _absolute_path(path: str | Path) -> str:

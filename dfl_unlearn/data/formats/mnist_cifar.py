@@ -11,8 +11,8 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.formats.data_directory import (
     cache_folder,
+    random_subset_indices,
     search_folders,
-    subset_indices,
 )
 from dfl_unlearn.data.formats.parquet_images import (
     describe_encodings,
@@ -186,7 +186,7 @@ def _read_cifar_batches(base: Path, rows: int | None, test_rows: int | None) -> 
                 "fresh copies"
             ) from error
         taken = torch.from_numpy(
-            subset_indices(len(labels), count, argument=argument, part=part)
+            random_subset_indices(len(labels), count, argument=argument, part=part)
         )
         parts.append(TensorBatch(images[taken].contiguous(), labels[taken]))
     return _cifar_dataset(parts[0], parts[1], "original files")

@@ -19,7 +19,10 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.data.formats.data_directory import search_folders, subset_indices
+from dfl_unlearn.data.formats.data_directory import (
+    random_subset_indices,
+    search_folders,
+)
 from dfl_unlearn.data.labels import LabelEncoding, encode_subset_labels
 from dfl_unlearn.errors import (
     DataError,
@@ -205,7 +208,7 @@ def read_images(
         raise DataError(
             f"{_format_path(paths[0])}: must have rows, got none; take another table"
         )
-    taken = subset_indices(len(labels), rows, argument=argument, part=part)
+    taken = random_subset_indices(len(labels), rows, argument=argument, part=part)
     store = _ImageBuffer(len(taken))
     begin = 0
     for file in files:

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import empty_rows
+from dfl_unlearn._core.arrays import allocate_uninitialized
 
 _CHUNK = 2048
 
@@ -39,7 +39,7 @@ def read_images_in_bulk(
         return None
     first = _apply_transforms(steps, pixels[index[:1]])
     room(len(index), len(index) * first.element_size() * first[0].numel())
-    inputs = empty_rows((len(index), *first.shape[1:]), first.dtype)
+    inputs = allocate_uninitialized((len(index), *first.shape[1:]), first.dtype)
     for begin in range(0, len(index), _CHUNK):
         rows = index[begin : begin + _CHUNK]
         inputs[begin : begin + len(rows)] = _apply_transforms(steps, pixels[rows])

@@ -12,8 +12,8 @@ import torch
 from numpy.typing import NDArray
 
 from dfl_unlearn.engine.backend import Backend, RoundInfo
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.events.checks import check_event_settings
 from dfl_unlearn.engine.events.event_queue import (
     pack_in_flight_models,
     unpack_in_flight_models,
@@ -21,14 +21,17 @@ from dfl_unlearn.engine.events.event_queue import (
 from dfl_unlearn.engine.events.local_steps import TurnChunk, TurnExecutor
 from dfl_unlearn.engine.events.round_schedule import RoundProgram, Row
 from dfl_unlearn.engine.events.scheduler import EventPlanner
+from dfl_unlearn.engine.events.settings_checks import check_event_settings
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.record.training_record import TrainingRecord
+from dfl_unlearn.engine.rounds.chunk_view import torch_optimizer_state_names
 from dfl_unlearn.engine.rounds.inline_backend import Inline
-from dfl_unlearn.engine.rounds.least_squares import ClosedFormBackend, is_closed_form
-from dfl_unlearn.engine.rounds.peer_chunks import torch_optimizer_slots
+from dfl_unlearn.engine.rounds.least_squares_backend import (
+    ClosedFormBackend,
+    is_closed_form,
+)
 from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import slot_names
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.engine.trainers.interface import optional_method
@@ -53,7 +56,7 @@ class EventBackend:
         self._carried = unpack_in_flight_models(
             state.slots, planner.members, planner.agenda.carried, size
         )
-        numbers = torch_optimizer_slots(config.local)
+        numbers = torch_optimizer_state_names(config.local)
         self._optimizer: dict[str, Row] = {}
         for name in slot_names(config):
             shape = state.n, 1 if numbers.get(name) else size

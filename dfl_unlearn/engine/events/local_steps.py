@@ -9,12 +9,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.round_schedule import LocalTurn
 from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan
 from dfl_unlearn.engine.kernels.interface import Figures, mark_empty_batches
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
-from dfl_unlearn.engine.setup import EngineSetup
-from dfl_unlearn.models.modules.dropout import per_peer_dropout
+from dfl_unlearn.models.modules.explicit_generator_dropout import per_peer_dropout
 
 Index = NDArray[np.int64]
 Floats = NDArray[np.float64]
@@ -49,7 +49,7 @@ class TurnBatches(BatchPlan):
         """Yield the batches of the peers' turns; ``first`` is ignored."""
         return super().iter_step_batches(peers, self.turns * counts, counts)
 
-    def _shuffle(self, peers: Index, epochs: Index) -> None:
+    def _draw_epoch_permutations(self, peers: Index, epochs: Index) -> None:
         sizes = self._sizes[peers]
         owner = np.repeat(np.arange(len(peers)), sizes)
         shift = self._offsets[peers] - (np.cumsum(sizes) - sizes)

@@ -19,15 +19,15 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.engine.events.checks import check_event_topology
-from dfl_unlearn.engine.events.edge_state import RoundEdges
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.events.edge_faults import RoundEdges
 from dfl_unlearn.engine.events.event_queue import EventQueue, QueuedEvent
 from dfl_unlearn.engine.events.round_schedule import Blend, LocalTurn, RoundProgram
+from dfl_unlearn.engine.events.settings_checks import check_event_topology
 from dfl_unlearn.engine.failures.fault_models import Straggler
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.failures.realization import FaultRealization, RoundFaults
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization, RoundFaults
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.asynchronous.interface import (
     WHOLE,
@@ -280,8 +280,8 @@ class EventPlanner:
     def average(self, peer: int, other: int) -> None:
         """Replace two neighbours' models by their mean, or change neither."""
         came = [
-            self._send_immediately(peer, other),
-            self._send_immediately(other, peer),
+            self._send_if_in_time(peer, other),
+            self._send_if_in_time(other, peer),
         ]
         if all(came):
             one, two = self.models[peer], self.models[other]
@@ -291,7 +291,7 @@ class EventPlanner:
         else:
             self._counts["dropped"] += sum(came)
 
-    def _send_immediately(self, source: int, target: int) -> bool:
+    def _send_if_in_time(self, source: int, target: int) -> bool:
         """Send a model that is useless if delayed; return whether it came in time."""
         self._require_edge(source, target)
         late = self._links.delay(source, target, self._counts)
@@ -362,7 +362,7 @@ class EventPlanner:
         own.ages, total = [0.0] * len(own.ages), 0.0
         for other in self.members:
             sends = peer in self.neighbours(other) and not faults.crashed[other]
-            if sends and self._send_immediately(other, peer):
+            if sends and self._send_if_in_time(other, peer):
                 weight = abs(float(weights[peer, other]))
                 total += weight
                 take = weight / total

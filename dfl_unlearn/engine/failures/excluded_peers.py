@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.engine.failures.realization import FaultRealization, RoundFaults
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization, RoundFaults
 
 
 class FaultsWithExcludedPeers(FaultRealization):

@@ -3,7 +3,7 @@
 Peers leave and return; messages are lost, delayed, duplicated or reordered; peers are
 slow or Byzantine; and the network may be partitioned temporarily. A plan specifies what
 can happen. The actual faults of each round are drawn from RNG keys
-(``engine.failures.realization``), so for a given seed they are the same for every
+(``engine.failures.plan_realization``), so for a given seed they are the same for every
 engine, number of workers and protocol.
 """
 

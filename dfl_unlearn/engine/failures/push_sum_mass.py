@@ -7,9 +7,9 @@ import numpy as np
 from scipy.sparse import csr_array
 
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.failures.round_faults import TrainingFaults
-from dfl_unlearn.engine.trainers.interface import mixing_schedule
+from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.engine.trainers.push_sum import FLOOR, PushSum
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import TopologySchedule
@@ -24,14 +24,16 @@ def push_sum_matrices(
     config: SimulationConfig, schedule: TopologySchedule, rng: RngTree
 ) -> Callable[[int], csr_array]:
     """Return a map from training round to A; senders keep undelivered weight."""
-    networks = mixing_schedule(config.trainer, schedule)
+    networks = trainer_mixing_topologies(config.trainer, schedule)
     if not config.faults:
         return lambda t: networks.at(t).weights
     faults = TrainingFaults(FaultRealization.of(config.faults, networks, rng), 0)
     return lambda t: faults.weights(t).by_age[0]
 
 
-def warn_if_mass_is_small(config: SimulationConfig, schedule: TopologySchedule) -> None:
+def warn_if_push_sum_mass_is_small(
+    config: SimulationConfig, schedule: TopologySchedule
+) -> None:
     """Warn before training if a small mass inflates a peer's steps in early rounds."""
     if not isinstance(config.trainer, PushSum) or config.trainer.least_mass:
         return

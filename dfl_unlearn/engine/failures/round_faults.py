@@ -18,16 +18,19 @@ from numpy.typing import NDArray
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.engine.failures.byzantine import MessageAttack, MessageAttacker
 from dfl_unlearn.engine.failures.effective_mixing import undelivered_arc_mask
-from dfl_unlearn.engine.failures.realization import FaultRealization
-from dfl_unlearn.engine.record.round_weights import RoundWeights
-from dfl_unlearn.engine.trainers.interface import mixing_schedule, optional_method
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.record.effective_mixing_matrices import RoundWeights
+from dfl_unlearn.engine.trainers.interface import (
+    optional_method,
+    trainer_mixing_topologies,
+)
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 if TYPE_CHECKING:
+    from dfl_unlearn.engine.backend_inputs import EngineSetup
     from dfl_unlearn.engine.config import SimulationConfig
-    from dfl_unlearn.engine.setup import EngineSetup
 
 
 Index = NDArray[np.int64]
@@ -97,7 +100,7 @@ class TrainingFaults:
         return cls(
             FaultRealization.of(
                 config.faults,
-                mixing_schedule(config.trainer, setup.schedule),
+                trainer_mixing_topologies(config.trainer, setup.schedule),
                 setup.rng,
                 since=0 if inbox else begin + setup.ahead,
             ),
@@ -239,7 +242,7 @@ class FaultCounter:
         return {"faults": {"totals": totals, MEAN_MOVED: list(self._moved)}}
 
 
-def mixing_pattern(
+def mixing_sparsity_matrix(
     schedule: TopologySchedule, faults: TrainingFaults | None, t: int
 ) -> sp.csr_array:
     """Return the matrix whose sparsity pattern round t mixes with.
@@ -272,7 +275,7 @@ def check_topology_compatibility(
     if not config.faults:
         return
     schedule = topology if config.schedule is None else config.schedule
-    schedule = mixing_schedule(config.trainer, schedule)
+    schedule = trainer_mixing_topologies(config.trainer, schedule)
     draws = FaultRealization.of(config.faults, schedule, RngTree(config.seed))
     symmetric = draws.arcs(0).symmetric
     tracking = config.trainer.form == "gradient_tracking"

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import functional_call, grad_and_value, vmap
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.interface import (
@@ -19,7 +19,7 @@ from dfl_unlearn.engine.kernels.interface import (
 )
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.precision import DtypeAdapter
+from dfl_unlearn.models.modules.float64_support import DtypeAdapter
 from dfl_unlearn.models.modules.vmap_dropout import (
     PerPeerDropoutMode,
     batched_training_mode,
@@ -149,7 +149,7 @@ class BatchedKernel(Kernel):
         k, slots = batch.index.shape
         device = self._inputs.device
         rows = to_device(batch.index.reshape(-1), device)
-        x = as_features(self._inputs[rows], self._dtype)
+        x = as_float_inputs(self._inputs[rows], self._dtype)
         x = x.reshape(k, slots, *x.shape[1:])
         y = self._labels[rows].reshape(k, slots)
         weights = to_device(batch.weights, device).to(self._dtype)

@@ -168,7 +168,7 @@ class BatchPlan:
             epoch, position = np.divmod(steps, self._batches[peers])
             stale = epoch != self._epoch[peers]
             if stale.any():
-                self._shuffle(peers[stale], epoch[stale])
+                self._draw_epoch_permutations(peers[stale], epoch[stale])
             first = position * self._batch_size
             length = np.minimum(sizes - first, self._batch_size)
         slots = np.arange(length.max())
@@ -259,7 +259,7 @@ class BatchPlan:
         epoch, position = np.divmod(first, self._batches[peers])
         stale = epoch != self._epoch[peers]
         if stale.any():
-            self._shuffle(peers[stale], epoch[stale])
+            self._draw_epoch_permutations(peers[stale], epoch[stale])
         sizes = self._sizes[peers][:, None]
         at = (position * size)[:, None] + np.arange(most * size)
         index = self._order[self._offsets[peers][:, None] + np.minimum(at, sizes - 1)]
@@ -350,7 +350,9 @@ class BatchPlan:
             drawn.add(block)
         return uniforms[begin - origin : end - origin]
 
-    def _shuffle(self, peers: NDArray[np.int64], epochs: NDArray[np.int64]) -> None:
+    def _draw_epoch_permutations(
+        self, peers: NDArray[np.int64], epochs: NDArray[np.int64]
+    ) -> None:
         """Draw the permutations of the epochs that the given peers enter."""
         for epoch in np.unique(epochs):
             entering = np.sort(peers[epochs == epoch])

@@ -20,7 +20,9 @@ from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.compiler import load_library
 from dfl_unlearn.engine.kernels.interface import Figures, Kernel, StepRule
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.modules.dropout import peer_dropout_generators
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    peer_dropout_generators,
+)
 from dfl_unlearn.models.sequential.layer_list import LayerKind, LayerProgram
 from dfl_unlearn.models.sequential.parameter_layout import LossName
 

@@ -16,7 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from dfl_unlearn._core.files.temporary import folders_for_executables
+from dfl_unlearn._core.files.temp_folder import folders_for_executables
 from dfl_unlearn.data.formats.data_directory import cache_folder
 from dfl_unlearn.errors import DependencyError
 
@@ -129,7 +129,7 @@ def built_libraries() -> dict[str, BuiltLibrary]:
     return dict(_BUILT)
 
 
-def adopt_libraries(libraries: Mapping[str, BuiltLibrary]) -> None:
+def reuse_prebuilt_libraries(libraries: Mapping[str, BuiltLibrary]) -> None:
     """Reuse libraries that another process built on a compatible machine."""
     for dtype, one in libraries.items():
         if one.machine and one.machine == _machine():

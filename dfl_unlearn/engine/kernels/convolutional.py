@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from dfl_unlearn.engine.kernels.stacked import losses_and_output_gradients
-from dfl_unlearn.models.sequential.convolutions import ConvLayer, ConvStack
+from dfl_unlearn.models.sequential.convnet_recognition import ConvLayer, ConvStack
 
 Floats = NDArray[np.floating]
 

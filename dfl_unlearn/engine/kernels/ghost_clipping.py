@@ -27,19 +27,20 @@ from dfl_unlearn._core.opacus_import import load_opacus
 from dfl_unlearn.engine.kernels.autograd import Named, clipping_factors
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import dropout_enabled
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.rng import RngTree
 
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d)
 _LEAST_SIZE = 2**15  # measured: no gain at 20,000 parameters, a clear one at 75,000
 
 
-def benefits_from_ghost(model: FlatModel) -> bool:
+def benefits_from_ghost_clipping(model: FlatModel) -> bool:
     """Return whether a model has convolutions and is large enough to benefit."""
     if model.size < _LEAST_SIZE:
         return False
     return any(
-        type(layer) in _CONVOLUTIONS for layer in _standard_layers(model).values()
+        type(layer) in _CONVOLUTIONS
+        for layer in _linear_and_conv_layers(model).values()
     )
 
 
@@ -60,7 +61,7 @@ class GhostGradient:
         self._of_convolution = formulas.conv.compute_conv_grad_sample
         self._norms_of_linear = formulas.linear.compute_linear_norm_sample
         self._model, self._clip_norm = model, clip_norm
-        plain = _standard_layers(model)
+        plain = _linear_and_conv_layers(model)
         self._zeros = _covered_layer_zero_outputs(model, plain, x, y)
         self.layers = {prefix: plain[prefix] for prefix in self._zeros}
         covered = {
@@ -136,7 +137,7 @@ class GhostGradient:
         return loss, dict(read)
 
 
-def _standard_layers(model: FlatModel) -> dict[str, nn.Module]:
+def _linear_and_conv_layers(model: FlatModel) -> dict[str, nn.Module]:
     """Return the trainable linear and standard convolution layers, by prefix."""
     found = {}
     for name, layer in model.modules():

@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.interface import (
@@ -21,7 +21,7 @@ from dfl_unlearn.engine.kernels.interface import (
     SgdCoefficients,
     StepRule,
 )
-from dfl_unlearn.models.modules.dropout import dropout_for_peer
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_for_peer
 
 
 class PeerGradient(Protocol):
@@ -94,7 +94,7 @@ class LoopedKernel(Kernel):
             for s, (rows, labels, shares) in enumerate(held):
                 if i >= len(rows):
                     break
-                x = as_features(self._inputs.index_select(0, rows[i]), self._dtype)
+                x = as_float_inputs(self._inputs.index_select(0, rows[i]), self._dtype)
                 with dropout_for_peer(i):
                     loss = self._gradient(row, x, labels[i], shares[i], gradient)
                 if s == 0:

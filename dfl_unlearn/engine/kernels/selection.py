@@ -23,13 +23,16 @@ from dfl_unlearn.engine.config import KernelName, SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.compiler import IN_C, is_library_available, load_library
-from dfl_unlearn.engine.kernels.ghost_clipping import benefits_from_ghost
+from dfl_unlearn.engine.kernels.ghost_clipping import benefits_from_ghost_clipping
 from dfl_unlearn.engine.kernels.interface import StepRule
-from dfl_unlearn.engine.kernels.loops.gradient_check import LOOPS, run_trial_step
-from dfl_unlearn.engine.kernels.loops.recurrent import lstm_layers
+from dfl_unlearn.engine.kernels.loops.gradient_check import (
+    LOOPS,
+    kernel_speeds_up_a_layer,
+)
+from dfl_unlearn.engine.kernels.loops.recurrent import supported_lstm_layers
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.layer_tracer import is_stateless, trace_program
+from dfl_unlearn.models.layer_tracer import is_stateless, trace_training_step
 from dfl_unlearn.models.sequential.layer_list import LayerKind, LayerProgram
 
 _log = logging.getLogger(__name__)
@@ -43,7 +46,7 @@ _OF_A_CALL = 150_000  # scalar products that cost as much as a small torch step
 _TOGETHER, _TOGETHER_BYTES = 8, 2**21  # vmap: minimum peers; maximum bytes per peer
 
 
-def select_kernel(
+def with_auto_kernel_resolved(
     data: PeerData,
     model: FlatModel,
     config: SimulationConfig,
@@ -57,13 +60,13 @@ def select_kernel(
     Raises:
         DependencyError: If a C kernel is requested and cannot be built.
     """
-    name = resolve_kernel(model, config)
+    name = requested_or_default_kernel(model, config)
     if name == "compiled":
         require_compiled_program(model, data.store.inputs)
     if name in IN_C:
         load_library(config.dtype)
     if name in ("attention", "channels-last") or (name == "vmap" and model.random):
-        run_trial_step(name, data, model)
+        kernel_speeds_up_a_layer(name, data, model)
     if config.kernel in ("auto", "probe"):
         if recorded is None:
             name = _find_faster_kernel(data, model, config, name) or name
@@ -78,7 +81,7 @@ def _is_kernel_available(name: str, model: FlatModel, config: SimulationConfig) 
     return name not in IN_C or is_library_available(config.dtype)
 
 
-def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
+def requested_or_default_kernel(model: FlatModel, config: SimulationConfig) -> str:
     """Return the requested kernel, or for ``auto`` the default for a small run.
 
     The default is ``stacked`` for linear models and MLPs, ``convolutional`` for
@@ -93,17 +96,19 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
         raise InvalidArgumentError(
             f"kernel: must be another one {unfit}, got 'ghost'; use auto"
         )
-    if name == "ghost" or (name == "auto" and not unfit and benefits_from_ghost(model)):
+    if name == "ghost" or (
+        name == "auto" and not unfit and benefits_from_ghost_clipping(model)
+    ):
         return "ghost"
     if name == "compiled" and config.device == "cpu":
         return (
             name  # support depends on the input shape: see ``require_compiled_program``
         )
     if name == "attention" and config.device == "cpu":
-        return name  # only a call reveals attention: see ``select_kernel``
+        return name  # only a call reveals attention: see ``with_auto_kernel_resolved``
     if name in LOOPS and config.device == "cpu":
         recurrent = name == "recurrent"
-        if not (lstm_layers(model) if recurrent else _has_conv2d(model)):
+        if not (supported_lstm_layers(model) if recurrent else _has_conv2d(model)):
             layer = "nn.LSTM without projections" if recurrent else "nn.Conv2d"
             raise UnsupportedModelError(
                 f"kernel: must be another one unless the model has an {layer}, got "
@@ -160,7 +165,7 @@ def _ghost_unsupported_reason(model: FlatModel, config: SimulationConfig) -> str
 
 def require_compiled_program(model: FlatModel, inputs: Tensor) -> LayerProgram:
     """Return the compiled kernel's program, or raise naming the unsupported part."""
-    program = trace_program(model, tuple(inputs.shape[1:]))
+    program = trace_training_step(model, tuple(inputs.shape[1:]))
     if isinstance(program, str):
         raise UnsupportedModelError(
             "kernel: must be another one for a model with "
@@ -185,11 +190,13 @@ def _find_faster_kernel(
     )
     if stacked and not large:
         return None
-    program = trace_program(model, tuple(data.store.inputs.shape[1:]))
+    program = trace_training_step(model, tuple(data.store.inputs.shape[1:]))
     if (
         isinstance(program, LayerProgram)
         and (large or total * program.products >= _PRODUCTS)
-        and _vectorizes_well(program, config, 0 if stacked else _OF_A_CALL / rows.max())
+        and _fills_simd_vectors(
+            program, config, 0 if stacked else _OF_A_CALL / rows.max()
+        )
         and data.n >= config.threads
         and _has_avx_c_library(config)
     ):
@@ -218,7 +225,7 @@ def _find_faster_loop_kernel(
     if not plain or config.dtype != "float32":
         return ""
     worth_a_trial = {
-        "recurrent": lstm_layers(model) and config.threads == 1,
+        "recurrent": supported_lstm_layers(model) and config.threads == 1,
         "attention": config.threads == 1,
         "channels-last": _has_conv2d(model),
     }
@@ -232,7 +239,7 @@ def _find_faster_loop_kernel(
 
 def _passes_trial(name: str, data: PeerData, model: FlatModel) -> bool:
     try:
-        return run_trial_step(name, data, model)
+        return kernel_speeds_up_a_layer(name, data, model)
     except UnsupportedModelError as error:
         _log.debug("kernel %s: not for this model (%s)", name, error)
         return False
@@ -242,7 +249,7 @@ def _has_conv2d(model: FlatModel) -> bool:
     return any(isinstance(part, nn.Conv2d) for _, part in model.modules())
 
 
-def _vectorizes_well(
+def _fills_simd_vectors(
     program: LayerProgram, config: SimulationConfig, spare: float
 ) -> bool:
     """Return whether most of the time per sample is spent in full SIMD vectors.

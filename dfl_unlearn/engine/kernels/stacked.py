@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import gather_rows
+from dfl_unlearn._core.arrays import gather_rows_as_floats
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.interface import Kernel, StepRule
 from dfl_unlearn.models.flat import LinearLayer, LinearStack, Segment
@@ -59,7 +59,7 @@ class StackedKernel(Kernel):
         k, slots = batch.index.shape
         rows = batch.index.reshape(-1)
         x = self._buffer("x", 0, (k * slots, self._inputs.shape[1]))
-        gather_rows(self._inputs, rows, x)
+        gather_rows_as_floats(self._inputs, rows, x)
         acts: list[Floats] = [x.reshape(k, slots, -1)]
         for depth, layer in enumerate(self._layers):
             acts.append(self._forward(theta, layer, depth, acts[-1]))
@@ -75,9 +75,9 @@ class StackedKernel(Kernel):
         )
         if slope is not None:
             delta *= slope
-        deltas = self._backward(theta, acts, delta)
+        deltas = self._layer_output_gradients(theta, acts, delta)
         if self._rule.clip_norm is not None:
-            self._clip(acts, deltas, batch.weights)
+            self._clip_per_sample(acts, deltas, batch.weights)
         factor = scale if velocity is not None else scale * rates
         for d in deltas:
             d *= factor.astype(self._dtype)[:, None, None]
@@ -94,10 +94,12 @@ class StackedKernel(Kernel):
         gradient = self._buffer("g", 0, theta.shape)
         for layer, d, inputs in zip(self._layers, deltas, acts, strict=True):
             np.matmul(
-                d.transpose(0, 2, 1), inputs, out=_segment_view(gradient, layer.weight)
+                d.transpose(0, 2, 1),
+                inputs,
+                out=_stacked_parameter_view(gradient, layer.weight),
             )
             if layer.bias is not None:
-                np.sum(d, axis=1, out=_segment_view(gradient, layer.bias))
+                np.sum(d, axis=1, out=_stacked_parameter_view(gradient, layer.bias))
         if velocity is None:
             theta -= gradient
         else:
@@ -114,9 +116,11 @@ class StackedKernel(Kernel):
     ) -> Floats:
         k, slots, _ = x.shape
         out = self._buffer("z", depth, (k, slots, layer.weight.shape[0]))
-        np.matmul(x, _segment_view(theta, layer.weight).transpose(0, 2, 1), out=out)
+        np.matmul(
+            x, _stacked_parameter_view(theta, layer.weight).transpose(0, 2, 1), out=out
+        )
         if layer.bias is not None:
-            out += _segment_view(theta, layer.bias)[:, None, :]
+            out += _stacked_parameter_view(theta, layer.bias)[:, None, :]
         if layer.activation == "relu":
             np.maximum(out, 0, out=out)
         elif layer.activation == "tanh":
@@ -125,7 +129,7 @@ class StackedKernel(Kernel):
             out[:] = _sigmoid(out)
         return out
 
-    def _backward(
+    def _layer_output_gradients(
         self, theta: Floats, acts: list[Floats], delta: Floats
     ) -> list[Floats]:
         """Return the gradient with respect to each layer's output, in layer order."""
@@ -133,13 +137,15 @@ class StackedKernel(Kernel):
         for depth in range(len(self._layers) - 1, 0, -1):
             layer = self._layers[depth]
             below = self._buffer("d", depth, acts[depth].shape)
-            np.matmul(deltas[0], _segment_view(theta, layer.weight), out=below)
+            np.matmul(
+                deltas[0], _stacked_parameter_view(theta, layer.weight), out=below
+            )
             below *= _activation_derivative(self._layers[depth - 1], acts[depth])
             deltas.insert(0, below)
         return deltas
 
     @np.errstate(over="ignore", invalid="ignore")
-    def _clip(
+    def _clip_per_sample(
         self,
         acts: list[Floats],
         deltas: list[Floats],
@@ -227,7 +233,7 @@ def _max_output(z: Floats) -> Floats:
     return np.asarray(outputs.max(axis=0)).reshape(z.shape[:2])
 
 
-def _segment_view(theta: Floats, segment: Segment) -> Floats:
+def _stacked_parameter_view(theta: Floats, segment: Segment) -> Floats:
     """Return one parameter of all peers as a view, ``(k, *shape)``."""
     part = theta[:, segment.offset : segment.offset + segment.size]
     return part.reshape(len(theta), *segment.shape, copy=False)

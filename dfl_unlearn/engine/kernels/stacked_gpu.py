@@ -25,7 +25,7 @@ class GpuStackedKernel(BatchedKernel):
             if layer.bias is not None:
                 out += layer.bias.view(params)[:, None]
             inputs.append(out.relu_() if layer.activation == "relu" else out)
-        losses, last = self._losses(inputs.pop(), y)
+        losses, last = self._losses_and_output_gradients(inputs.pop(), y)
         deltas = [last]  # per-sample loss gradients in each layer's outputs
         for layer, below in zip(layers[:0:-1], inputs[:0:-1], strict=True):
             back = torch.bmm(deltas[0], layer.weight.view(params))
@@ -47,7 +47,9 @@ class GpuStackedKernel(BatchedKernel):
                 torch.sum(weighted, dim=1, out=layer.bias.view(gradient))
         return gradient, (losses * weights).sum(dim=1)
 
-    def _losses(self, outputs: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    def _losses_and_output_gradients(
+        self, outputs: Tensor, y: Tensor
+    ) -> tuple[Tensor, Tensor]:
         """Return the losses, ``(k, B)``, and their gradients in the outputs."""
 
         def total(outputs: Tensor) -> tuple[Tensor, Tensor]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.messages.transport import Dissemination
 
 Edge = tuple[int, int]
@@ -47,7 +47,7 @@ def arrival_round(
     return t + late
 
 
-def arrival_rounds(
+def arrival_rounds_and_duplicates(
     draws: FaultRealization, t: int, edges: NDArray[np.int64], copy: int
 ) -> Arrived:
     """Return the arrival rounds of messages sent in round t, and a duplicate mask.

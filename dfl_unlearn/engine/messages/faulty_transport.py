@@ -24,14 +24,14 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._core.limits import MESSAGES, check_limit
+from dfl_unlearn._core.run_size_limits import MESSAGES, check_limit
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
-from dfl_unlearn.engine.failures.realization import FaultRealization, RoundFaults
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization, RoundFaults
 from dfl_unlearn.engine.messages.delivery_times import (
     BroadcastState,
     Edge,
     PlannedSend,
-    arrival_rounds,
+    arrival_rounds_and_duplicates,
 )
 from dfl_unlearn.engine.messages.log import DeliveryTimes
 from dfl_unlearn.engine.messages.transport import (
@@ -143,8 +143,8 @@ class FaultyTransport(Transport):
     def all_reduce(self, kind: str, payload_bytes: int, root: int = 0) -> None:
         """Send the messages of an all-reduce; see ``Transport.all_reduce``."""
         self.sums += 1
-        for edges in self._all_reduce_steps(root):
-            self._step(kind, edges, payload_bytes, sums=True)
+        for edges in self._all_reduce_edges_by_step(root):
+            self._retransmit_until_delivered(kind, edges, payload_bytes, sums=True)
 
     def fill(self, payload_bytes: int, root: int) -> None:
         """Pad with dummy all-reduces up to a multiple of the public ``SUMS``.
@@ -323,7 +323,7 @@ class FaultyTransport(Transport):
                 send.round,
             )
 
-    def _step(
+    def _retransmit_until_delivered(
         self,
         kind: str,
         edges: list[Edge],
@@ -375,7 +375,7 @@ class FaultyTransport(Transport):
         check_limit(MESSAGES, len(edges), f"message {kind!r}")
         ends = np.array(edges, dtype=np.int64)
         self._reject_stale_senders(kind, ends[:, 0])
-        rounds, doubled = arrival_rounds(self.draws, t, ends, copy)
+        rounds, doubled = arrival_rounds_and_duplicates(self.draws, t, ends, copy)
         rounds[rounds >= 0] += self.clock - t
         arrived = rounds.tolist()
         self.duplicates += int(doubled.sum())

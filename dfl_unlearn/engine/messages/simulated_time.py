@@ -31,16 +31,22 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.failures.realization import FaultRealization, RoundFaults
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization, RoundFaults
+from dfl_unlearn.engine.messages.compute_and_link_speeds import (
+    CommunicationStep,
+    PeerSpeeds,
+)
 from dfl_unlearn.engine.messages.log import SERVER, Transfer
-from dfl_unlearn.engine.messages.network_clock import CommunicationStep, PeerSpeeds
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, MessageLog
-from dfl_unlearn.engine.trainers.interface import message_bytes, mixing_schedule
+from dfl_unlearn.engine.trainers.interface import (
+    message_bytes,
+    trainer_mixing_topologies,
+)
 from dfl_unlearn.topology.graph import Topology
 
 if TYPE_CHECKING:
+    from dfl_unlearn.engine.backend_inputs import EngineSetup
     from dfl_unlearn.engine.config import SimulationConfig
-    from dfl_unlearn.engine.setup import EngineSetup
 
 
 Floats = NDArray[np.float64]
@@ -111,7 +117,7 @@ class TrainingClock:
     def __init__(self, setup: "EngineSetup") -> None:
         """Start before round 0."""
         config, data = setup.config, setup.data
-        self._schedule = mixing_schedule(config.trainer, setup.schedule)
+        self._schedule = trainer_mixing_topologies(config.trainer, setup.schedule)
         self._form = config.trainer.form
         self._ahead = setup.ahead
         self._faults = None
@@ -229,7 +235,7 @@ def unattributed_sample_gradients(
     return rest if rest > rounding + 1e-9 * samples else 0.0
 
 
-def protocol_seconds(
+def simulated_unlearning_seconds(
     log: MessageLog,
     pace: PeerSpeeds,
     *,

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.accounting.ledger.entries import observer_peers
-from dfl_unlearn.engine.trainers.interface import mixing_schedule
+from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 if TYPE_CHECKING:
@@ -70,4 +70,6 @@ def training_messages_by_owner(
     if config.trainer.form == "events":
         return None
     schedule = topology if config.schedule is None else config.schedule
-    return messages_by_owner(mixing_schedule(config.trainer, schedule), owners, rounds)
+    return messages_by_owner(
+        trainer_mixing_topologies(config.trainer, schedule), owners, rounds
+    )

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MESSAGES, check_limit
+from dfl_unlearn._core.run_size_limits import MESSAGES, check_limit
 from dfl_unlearn.engine.messages.log import (
     SERVER,
     DeliveryTimes,
@@ -128,7 +128,7 @@ class Transport:
         if self.topology.server:
             self._relay_via_server(kind, [source], [target], payload_bytes)
         else:
-            self._step(kind, [(source, target)], payload_bytes)
+            self._retransmit_until_delivered(kind, [(source, target)], payload_bytes)
 
     def work(
         self, samples: NDArray[np.float64], peers: NDArray[np.int64] | None = None
@@ -201,12 +201,12 @@ class Transport:
                     for j in self._neighbours[i]
                     if j != parent.get(i)
                 ]
-            self._step(kind, edges, payload_bytes)
+            self._retransmit_until_delivered(kind, edges, payload_bytes)
         if how == "flood":
             # The last peers to be reached forward too; their copies are ignored.
             parent = {c: p for known in levels for p, c in known}
             last = {c for _, c in levels[-1]} if levels else set()
-            self._step(
+            self._retransmit_until_delivered(
                 kind,
                 [
                     (i, j)
@@ -235,7 +235,7 @@ class Transport:
                 for j in self._neighbours[i]
                 if j != parent.get(i)
             ]
-            self._step(kind, ways, payload_bytes)
+            self._retransmit_until_delivered(kind, ways, payload_bytes)
             parent |= {child: above for above, child in edges}
             senders = {child for _, child in edges}
 
@@ -249,7 +249,7 @@ class Transport:
         if root not in self._sums:
             ends = [
                 np.array(edges, dtype=np.int64)
-                for edges in self._all_reduce_steps(root)
+                for edges in self._all_reduce_edges_by_step(root)
             ]
             check_limit(MESSAGES, max(map(len, ends), default=0), f"message {kind!r}")
             self._sums[root] = MessagePattern(tuple((e[:, 0], e[:, 1]) for e in ends))
@@ -272,7 +272,7 @@ class Transport:
             return
         each = self._neighbours if network is None else neighbour_lists(network)
         edges = [(i, j) for i, near in enumerate(each) for j in near]
-        self._step(kind, edges, payload_bytes)
+        self._retransmit_until_delivered(kind, edges, payload_bytes)
 
     def planned(
         self,
@@ -286,7 +286,7 @@ class Transport:
         ``edges`` holds (sender, receiver) pairs and ``late`` each message's delay in
         rounds, or -1 if it is lost; delays are logged only under faults.
         """
-        self._step(kind, edges, payload_bytes)
+        self._retransmit_until_delivered(kind, edges, payload_bytes)
 
     def from_server(self, kind: str, payload_bytes: int) -> None:
         """Send a result of the server to every peer (N messages)."""
@@ -296,8 +296,8 @@ class Transport:
     def _relay_via_server(
         self, kind: str, sources: list[int], targets: list[int], payload_bytes: int
     ) -> None:
-        for edges in _server_steps(sources, targets):
-            self._step(kind, edges, payload_bytes)
+        for edges in _server_up_and_down_edges(sources, targets):
+            self._retransmit_until_delivered(kind, edges, payload_bytes)
 
     def _push_gossip(
         self,
@@ -322,7 +322,7 @@ class Transport:
                 for i in np.flatnonzero(informed).tolist()
                 if (near := self._neighbours[i])
             ]
-            self._step(kind, edges, payload_bytes)
+            self._retransmit_until_delivered(kind, edges, payload_bytes)
             informed[[j for _, j in edges]] = True
             rounds += 1
         return rounds
@@ -339,7 +339,7 @@ class Transport:
             "models"
         )
 
-    def _step(
+    def _retransmit_until_delivered(
         self,
         kind: str,
         edges: list[tuple[int, int]],
@@ -351,7 +351,7 @@ class Transport:
         self._check_send_allowed(kind, sums=sums)
         if edges:
             check_limit(MESSAGES, len(edges), f"message {kind!r}")
-            self._log_transfer(kind, self._pattern(edges), payload_bytes)
+            self._log_transfer(kind, self._cached_step_pattern(edges), payload_bytes)
 
     def _log_transfer(
         self, kind: str, pattern: MessagePattern, payload_bytes: int
@@ -359,7 +359,7 @@ class Transport:
         self._reject_stale_senders(kind, pattern.senders)
         self.log.transfers.append(Transfer(kind, pattern, payload_bytes + HEADER_BYTES))
 
-    def _pattern(self, edges: list[tuple[int, int]]) -> MessagePattern:
+    def _cached_step_pattern(self, edges: list[tuple[int, int]]) -> MessagePattern:
         """Return a step's pattern, cached because token and gossip steps repeat."""
         link = edges[0] if len(edges) == 1 else None  # others: cache only the last
         if link not in self._ways or self._ways[link][0] != edges:
@@ -378,11 +378,11 @@ class Transport:
                 f"{self.carried[stale[0]]}; send that peer the corrected model first"
             )
 
-    def _all_reduce_steps(self, root: int) -> list[list[tuple[int, int]]]:
+    def _all_reduce_edges_by_step(self, root: int) -> list[list[tuple[int, int]]]:
         """Return the edges of an all-reduce by step: up the tree, then down."""
         if self.topology.server:
             peers = self.topology.members.tolist()
-            return _server_steps(peers, peers)
+            return _server_up_and_down_edges(peers, peers)
         down = up = self._tree_levels(root)
         if self.topology.directed:  # paths to the root form a different tree
             senders: list[list[int]] = [[] for _ in self._neighbours]
@@ -421,7 +421,7 @@ def _bfs_tree(root: int, neighbours: list[list[int]]) -> list[list[tuple[int, in
     return levels
 
 
-def _server_steps(
+def _server_up_and_down_edges(
     sources: list[int], targets: list[int]
 ) -> list[list[tuple[int, int]]]:
     """Return the edges of two steps: up to the server, and down from it."""

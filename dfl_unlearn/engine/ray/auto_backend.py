@@ -9,15 +9,15 @@ import statistics
 from dataclasses import replace
 from typing import Any
 
+from dfl_unlearn.engine.available_resources import default_worker_count
 from dfl_unlearn.engine.backend import RoundInfo, peek_state
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.ray.backend import RayBackend
-from dfl_unlearn.engine.ray.block_assignment import split_blocks
+from dfl_unlearn.engine.ray.block_assignment import assign_blocks_to_workers
 from dfl_unlearn.engine.record.training_record import TrainingRecord
-from dfl_unlearn.engine.resources import default_worker_count
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.round_recorder import Recorder
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 
 _log = logging.getLogger(__name__)
@@ -51,13 +51,18 @@ class Auto:
         """Start from a state, which is not modified."""
         self._setup = setup
         self._workers = len(
-            split_blocks(setup.data.sizes, setup.config, self._execution.workers)
+            assign_blocks_to_workers(
+                setup.data.sizes, setup.config, self._execution.workers
+            )
         )
         self._now.start(setup, state, recorder)
 
     def advance(self, t: int) -> RoundInfo:
         """Run round t (from 0) at every peer."""
-        if isinstance(self._now, Inline) and self._expected_saving(t) > START_SECONDS:
+        if (
+            isinstance(self._now, Inline)
+            and self._seconds_saved_on_ray(t) > START_SECONDS
+        ):
             self._switch_to_ray(t)
         info = self._now.advance(t)
         self._seconds.append(info.seconds)
@@ -83,7 +88,7 @@ class Auto:
         """Return execution details for the manifest."""
         return self._now.report()
 
-    def _expected_saving(self, t: int) -> float:
+    def _seconds_saved_on_ray(self, t: int) -> float:
         """Return the seconds that the rest of the run would save on Ray."""
         if self._workers < 2 or len(self._seconds) < _LEAST_ROUNDS:
             return 0.0

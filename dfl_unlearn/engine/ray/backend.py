@@ -24,20 +24,22 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn._core.arrays import empty_rows
+from dfl_unlearn._core.arrays import allocate_uninitialized
+from dfl_unlearn.engine.available_resources import count_oom_kills
 from dfl_unlearn.engine.backend import RoundInfo
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.failures.round_faults import (
     ShardFaults,
     TrainingFaults,
-    mixing_pattern,
+    mixing_sparsity_matrix,
     stale_slot_names,
 )
 from dfl_unlearn.engine.kernels.compiler import built_libraries
 from dfl_unlearn.engine.ray.block_assignment import (
+    assign_blocks_to_workers,
     block_bytes,
     format_blocks,
-    split_blocks,
 )
 from dfl_unlearn.engine.ray.fault_hook import read_injected_faults
 from dfl_unlearn.engine.ray.runtime import ray_session
@@ -49,13 +51,11 @@ from dfl_unlearn.engine.ray.worker_pool import (
     is_worker_failure,
 )
 from dfl_unlearn.engine.record.training_record import TrainingRecord
-from dfl_unlearn.engine.resources import count_oom_kills
 from dfl_unlearn.engine.rounds.local_training import LocalData
 from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import ShardLinks, split_mixing_matrix
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.interface import mixing_schedule
+from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.errors import ResourceError, StaleStateError, StalledError
 
 _log = logging.getLogger(__name__)
@@ -90,12 +90,12 @@ class RayBackend:
         """
         self._setup = setup
         self._recorder = recorder if recorder is not None else Recorder(setup, state)
-        self._cut = split_blocks(
+        self._cut = assign_blocks_to_workers(
             setup.data.sizes, setup.config, self._execution.workers
         )
         self._run, self._epoch, self._round = secrets.token_hex(8), 0, state.round
         self._copy = state
-        self._networks = mixing_schedule(setup.config.trainer, setup.schedule)
+        self._networks = trainer_mixing_topologies(setup.config.trainer, setup.schedule)
         self._past = stale_slot_names(setup.config)
         self._failing = TrainingFaults.of(setup, state.slots, state.round)
         self._linked: tuple[object, list[ShardLinks]] | None = None
@@ -122,7 +122,7 @@ class RayBackend:
         """Run round t (from 0) at every peer."""
         began = time.perf_counter()
         self._crew.reset_stall_timer()
-        loss, norms = self._with_retries(lambda: self._run_up_to(t))
+        loss, norms = self._with_retries(lambda: self._replay_and_run_round(t))
         self._losses.clear()
         self._recorder.after(t, loss, norms, lambda: self._gather().params)
         if self._round - self._copy.round >= self._every:
@@ -173,7 +173,9 @@ class RayBackend:
 
     # --- one round -----------------------------------------------------------------
 
-    def _run_up_to(self, t: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    def _replay_and_run_round(
+        self, t: int
+    ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Run round t, first replaying any rounds lost in a rollback."""
         while self._round < t:
             self._run_round(self._round)
@@ -216,7 +218,7 @@ class RayBackend:
 
     def _gather_once(self) -> PeerState:
         if self._round < self._reached:  # after a rollback, catch up first
-            self._run_up_to(self._reached - 1)
+            self._replay_and_run_round(self._reached - 1)
         key = self._state_key()
         parts = self._crew.ask(
             {s: actor.rows.remote(key) for s, actor in enumerate(self._crew.actors)}
@@ -226,7 +228,9 @@ class RayBackend:
             for name, values in parts[s].items():
                 if name not in whole:
                     shape = (self._setup.data.n, values.shape[1])
-                    whole[name] = empty_rows(shape, self._setup.config.torch_dtype)
+                    whole[name] = allocate_uninitialized(
+                        shape, self._setup.config.torch_dtype
+                    )
                 whole[name].numpy()[one.own] = values
         params = whole.pop("params")
         return PeerState(params=params, slots=whole, round=self._round)
@@ -330,7 +334,9 @@ class RayBackend:
 
     def _redistribute_blocks(self, workers: int) -> None:
         """Redistribute the blocks over the given number of new workers."""
-        self._cut = split_blocks(self._setup.data.sizes, self._setup.config, workers)
+        self._cut = assign_blocks_to_workers(
+            self._setup.data.sizes, self._setup.config, workers
+        )
         self._linked = None
         self._crew.resize(len(self._cut))
 
@@ -392,7 +398,7 @@ class RayBackend:
         return StateKey(self._run, self._epoch, self._round, attempt)
 
     def _shard_links(self, t: int) -> list[ShardLinks]:
-        weights = mixing_pattern(self._networks, self._failing, t)
+        weights = mixing_sparsity_matrix(self._networks, self._failing, t)
         if self._linked is None or self._linked[0] is not weights:
             size, n = self._setup.config.block_peers, self._setup.data.n
             peers = [

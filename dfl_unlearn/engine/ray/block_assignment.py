@@ -5,13 +5,13 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rounds.local_training import blocks_per_unit
 from dfl_unlearn.engine.rounds.shard import slot_names
-from dfl_unlearn.engine.setup import EngineSetup
 
 
-def split_blocks(
+def assign_blocks_to_workers(
     sizes: NDArray[np.int64], config: SimulationConfig, workers: int
 ) -> list[NDArray[np.int64]]:
     """Assign each worker consecutive blocks: entire units with about equal work.

@@ -22,17 +22,20 @@ from typing import Any
 
 import psutil
 
-from dfl_unlearn._core.files.temporary import make_socket_folder
+from dfl_unlearn._core.files.temp_folder import make_socket_folder
 from dfl_unlearn._core.validate import strip_control_chars
-from dfl_unlearn.engine.ray.environment import (
+from dfl_unlearn.engine.available_resources import available_memory
+from dfl_unlearn.engine.ray.env_var_isolation import (
     has_token_in_env,
     loopback_only,
     temporary_ray_env_vars,
     with_auth_token,
-    without_api_server,
+    without_dashboard,
 )
-from dfl_unlearn.engine.ray.lifecycle import RaySession, end_leftover_processes
-from dfl_unlearn.engine.resources import available_memory
+from dfl_unlearn.engine.ray.health_and_shutdown import (
+    RaySession,
+    end_leftover_processes,
+)
 from dfl_unlearn.errors import (
     DependencyError,
     InsecureRayError,
@@ -154,7 +157,7 @@ def _import_ray() -> Any:
     _prepared.append(True)
     import ray
 
-    check_version(ray.__version__)
+    check_ray_supports_token_auth(ray.__version__)
     return ray
 
 
@@ -168,7 +171,7 @@ def _start_session(cpus: int, home: Path, *, allow_remote: bool) -> RaySession:
         return RaySession(ray, cpus=_available_cpus(ray, cpus), ours=False)
     surroundings = nullcontext if allow_remote else partial(loopback_only, ray)
     others = set(psutil.Process().children())
-    with surroundings(), without_api_server(ray):
+    with surroundings(), without_dashboard(ray):
         _launch(ray, cpus, home)
     started = [p.pid for p in psutil.Process().children() if p not in others]
     session = RaySession(ray, cpus=cpus, ours=True, started=started)
@@ -347,7 +350,7 @@ def _preserve_sigterm_handler() -> Iterator[None]:
             signal.signal(signal.SIGTERM, kept)
 
 
-def check_version(version: str) -> None:
+def check_ray_supports_token_auth(version: str) -> None:
     """Reject a Ray version without token authentication."""
     parts = version.split(".")
     if (int(parts[0]), int(parts[1])) < OLDEST:

@@ -16,13 +16,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.round_faults import ShardFaults
 from dfl_unlearn.engine.kernels.compiler import (
     IN_C,
     BuiltLibrary,
-    adopt_libraries,
     is_library_available,
+    reuse_prebuilt_libraries,
 )
 from dfl_unlearn.engine.ray.fault_hook import (
     DiesWhenPickled,
@@ -31,7 +32,6 @@ from dfl_unlearn.engine.ray.fault_hook import (
 )
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks
-from dfl_unlearn.engine.threads import blas_report, limited_threads
 from dfl_unlearn.errors import DependencyError, StaleStateError, StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -101,7 +101,7 @@ class Worker:
         libraries: Mapping[str, BuiltLibrary],
     ) -> None:
         """Set up local training on the received data."""
-        adopt_libraries(libraries)
+        reuse_prebuilt_libraries(libraries)
         if config.kernel in IN_C and not is_library_available(config.dtype):
             raise DependencyError(
                 f"kernel: {config.kernel!r} needs a C compiler on machines that differ "

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.ray.lifecycle import RaySession
+from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
 from dfl_unlearn.engine.ray.worker import Worker
 
 _LOOK = 0.5  # polling interval in seconds

@@ -16,22 +16,22 @@ from torch import Tensor
 import dfl_unlearn
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
-from dfl_unlearn.data.evaluation_subset import Rows, subsample_test_set
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.subsampled_test_set import Rows, subsample_test_set
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.blas_threads import blas_report
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import deterministic_device, device_name, device_of
 from dfl_unlearn.engine.kernels.compiler import IN_C, compiler_version
-from dfl_unlearn.engine.kernels.selection import resolve_kernel
-from dfl_unlearn.engine.rounds.local_training import resolve_chunk_size
-from dfl_unlearn.engine.scoring.batched_accuracy import mean_scores
+from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
+from dfl_unlearn.engine.rounds.local_training import peers_per_chunk
+from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores
 from dfl_unlearn.engine.scoring.sampled_estimate import (
     ESTIMATED,
     estimated_consensus_distance,
     estimated_scores,
 )
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.threads import blas_report
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.flat import FlatModel
 
@@ -85,7 +85,7 @@ def peer_scores(
     return mean_scores(model, params, test, data.num_classes)
 
 
-def scores_and_consensus(
+def scores_and_consensus_distance(
     setup: EngineSetup,
     state: PeerState,
     *,
@@ -177,13 +177,14 @@ def history_to_rows(history: History) -> list[Evaluated]:
 def describe_numerics(model: FlatModel, config: SimulationConfig) -> dict[str, Any]:
     """Describe the numerics: kernel, chunks, blocks, threads, BLAS and compiler.
 
-    Call it after ``select_kernel`` and with the threads limited, as training does.
+    Call it after ``with_auto_kernel_resolved`` and with the threads limited, as
+    training does.
     """
-    kernel = resolve_kernel(model, config)
+    kernel = requested_or_default_kernel(model, config)
     return {
         "kernel": kernel,
         **({"compiler": compiler_version()} if kernel in IN_C else {}),
-        "chunk_peers": resolve_chunk_size(config),
+        "chunk_peers": peers_per_chunk(config),
         "block_peers": config.block_peers,
         "threads": config.threads,
         "blas": blas_report(),

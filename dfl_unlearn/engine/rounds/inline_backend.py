@@ -6,15 +6,18 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn.engine.backend import RoundInfo
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.device import deterministic_device, device_of
-from dfl_unlearn.engine.failures.round_faults import TrainingFaults, mixing_pattern
+from dfl_unlearn.engine.failures.round_faults import (
+    TrainingFaults,
+    mixing_sparsity_matrix,
+)
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks, split_mixing_matrix
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.interface import mixing_schedule
+from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 
 
 class Inline:
@@ -28,7 +31,7 @@ class Inline:
         ``recorder`` holds the rounds so far; None creates a new one.
         """
         config = setup.config
-        self._networks = mixing_schedule(config.trainer, setup.schedule)
+        self._networks = trainer_mixing_topologies(config.trainer, setup.schedule)
         self._round = state.round
         self._gathered: PeerState | None = None
         self._kept = False  # whether a caller may still hold the gathered state
@@ -96,7 +99,7 @@ class Inline:
         return {"engine": "inline"}
 
     def _links(self, t: int) -> ShardLinks:
-        weights = mixing_pattern(self._networks, self._faults, t)
+        weights = mixing_sparsity_matrix(self._networks, self._faults, t)
         if self._linked is None or self._linked[0] is not weights:
             self._linked = (weights, split_mixing_matrix(weights, [self._everyone])[0])
         return self._linked[1]

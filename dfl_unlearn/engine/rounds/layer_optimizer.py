@@ -22,7 +22,7 @@ from dfl_unlearn.engine.rounds.optimizer_options import (
     SLOT,
     STEPS,
     optimizer_arguments,
-    optimizer_names,
+    torch_optimizers_by_name,
 )
 from dfl_unlearn.models.flat import Segment
 
@@ -56,7 +56,9 @@ class LayerOptimizer:
         for name, states in groups.items():
             options = local.optimizer_options if name == self._name else {}
             arguments = optimizer_arguments(name, options, local.weight_decay)
-            optimizer = optimizer_names()[name](list(states), lr=rate, **arguments)
+            optimizer = torch_optimizers_by_name()[name](
+                list(states), lr=rate, **arguments
+            )
             optimizer.state.update(states)
             self._optimizers.append(optimizer)
 

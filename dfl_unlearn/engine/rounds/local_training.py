@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_features, index_to_slice
+from dfl_unlearn._core.arrays import as_float_inputs, index_to_slice
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.device import device_of, to_device
@@ -35,17 +35,20 @@ from dfl_unlearn.engine.kernels.interface import (
 from dfl_unlearn.engine.kernels.loops.gradient_check import LOOPS
 from dfl_unlearn.engine.kernels.per_peer_loop import LoopedKernel, PeerGradient
 from dfl_unlearn.engine.kernels.selection import (
+    requested_or_default_kernel,
     require_compiled_program,
-    resolve_kernel,
 )
 from dfl_unlearn.engine.kernels.stacked import StackedKernel
 from dfl_unlearn.engine.kernels.stacked_gpu import GpuStackedKernel
+from dfl_unlearn.engine.rounds.batched_optimizer import (
+    BatchedOptimizer,
+    editing_selected_rows,
+)
 from dfl_unlearn.engine.rounds.layer_optimizer import LayerOptimizer
-from dfl_unlearn.engine.rounds.optimizer import BatchedOptimizer, editing_selected_rows
 from dfl_unlearn.engine.rounds.optimizer_options import BY_LAYER, SLOT
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import per_peer_dropout
+from dfl_unlearn.models.modules.explicit_generator_dropout import per_peer_dropout
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
@@ -75,7 +78,7 @@ def peer_objective_weights(
     return scale
 
 
-def resolve_chunk_size(config: SimulationConfig) -> int:
+def peers_per_chunk(config: SimulationConfig) -> int:
     """Return how many peers are trained together in cache."""
     if config.chunk_peers != "auto":
         return config.chunk_peers
@@ -183,7 +186,7 @@ class LocalData:
         )
 
 
-def trainer_generator(
+def peer_trainer_rng(
     rng: RngTree, peer: int, *, t: int, draw: int = 0
 ) -> np.random.Generator:
     """Return the generator that ``ChunkWork.draws`` gives one peer."""
@@ -271,8 +274,8 @@ class LocalWork:
         self.weighs_updates = config.peer_weighting == "updates" or not known
         self._data = data
         self.steps = config.local.per_round(self._sizes)
-        self.kernel_name = resolve_kernel(model, config)
-        self.chunk_peers = resolve_chunk_size(config)
+        self.kernel_name = requested_or_default_kernel(model, config)
+        self.chunk_peers = peers_per_chunk(config)
         self._plan: Batches = batch_plan(data, config, rng)
         self._optimizer = _torch_optimizer(config)
         by_kernel = config.local.optimizer == "sgd"
@@ -317,7 +320,7 @@ class LocalWork:
             assert rule.clip_norm is not None
             x, y = torch.zeros_like(inputs[:1]), torch.zeros_like(labels[:1])
             gradient = GhostGradient(
-                model, rule.clip_norm, x=as_features(x, dtype), y=y
+                model, rule.clip_norm, x=as_float_inputs(x, dtype), y=y
             )
         elif rule.clip_norm is not None:
             gradient = ClippedGradient(model, rule.clip_norm)
@@ -380,7 +383,7 @@ class LocalWork:
                 joined.append(chunk)
         return joined
 
-    def _step_scale(self, peers: NDArray[np.int64]) -> NDArray[np.float64]:
+    def _gradient_scale_factors(self, peers: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return the factors on the peers' gradients; 0 for a peer that only relays."""
         scale = self.scale[peers]
         return np.sign(scale) if self.weighs_updates else scale
@@ -402,8 +405,8 @@ class LocalWork:
         gradient norms, shape ``(k,)`` each.
         """
         if not self.config.local.known:
-            return self._external_round(t, peers, params)
-        steps, scale = self.steps[peers], self._step_scale(peers)
+            return self._run_external_local_steps(t, peers, params)
+        steps, scale = self.steps[peers], self._gradient_scale_factors(peers)
         rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
         batches = iter(self._plan.iter_step_batches(peers, t * steps, steps))
         first = next(batches)
@@ -417,7 +420,7 @@ class LocalWork:
         steps = cast(ExternalSteps, self.config.local)
         return steps.taker(self.model, int(self._data.peers))
 
-    def _external_round(
+    def _run_external_local_steps(
         self, t: int, peers: NDArray[np.int64], params: Tensor
     ) -> tuple[Figures, Figures]:
         """Run external local steps; norms are the update norm / learning rate."""
@@ -445,7 +448,7 @@ class LocalWork:
 
         ``state`` is the optimizer state, k rows per entry; it is updated in place.
         """
-        steps, scale = self.steps[peers], self._step_scale(peers)
+        steps, scale = self.steps[peers], self._gradient_scale_factors(peers)
         moving = np.where(scale > 0, 1.0, 0.0)
         rate = self.config.local.rate(t, self.config.rounds)
         if isinstance(self._kernel, CompiledKernel) and (
@@ -515,7 +518,7 @@ class LocalWork:
         factor = rates * scale * spread / (private.rate * self._sizes[peers])
         cuts = np.flatnonzero(np.diff(self._block_of(peers))) + 1  # on a GPU only
         for begin, end in pairwise([0, *cuts.tolist(), len(peers)]):
-            noise = self._noise(peers[begin:end], t, params.shape[1])
+            noise = self._standard_normal_noise(peers[begin:end], t, params.shape[1])
             noise = torch.from_numpy(factor[begin:end])[:, None] * noise
             params[begin:end].sub_(
                 to_device(noise.to(params.dtype).numpy(), self.device)
@@ -539,7 +542,7 @@ class LocalWork:
     ) -> list[np.random.Generator]:
         """Return the trainer's random generators for a chunk's peers in a round."""
         return [
-            trainer_generator(self._rng, int(peer), t=t, draw=draw)
+            peer_trainer_rng(self._rng, int(peer), t=t, draw=draw)
             for peer in self.numbers(peers)
         ]
 
@@ -548,7 +551,9 @@ class LocalWork:
         size = self.config.block_peers
         return self._block_numbers[peers // size] * size + peers % size
 
-    def _noise(self, peers: NDArray[np.int64], t: int, size: int) -> Tensor:
+    def _standard_normal_noise(
+        self, peers: NDArray[np.int64], t: int, size: int
+    ) -> Tensor:
         """Return standard normal noise for peers of one block, ``(k, size)``.
 
         One key per (block, round) generates the noise of the entire block.

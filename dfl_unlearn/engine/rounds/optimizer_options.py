@@ -24,7 +24,7 @@ BY_LAYER: Mapping[str, tuple[str, ...]] = {
 _ONE_GRADIENT = {"max_iter": 1, "line_search_fn": None}
 
 
-def optimizer_names() -> dict[str, Any]:
+def torch_optimizers_by_name() -> dict[str, Any]:
     """Return the optimizers of ``torch.optim`` by their names in lower case."""
     # Nesterov has its own name, since analyses of sgd assume heavy-ball momentum.
     return {"nesterov": partial(torch.optim.SGD, momentum=0.9, nesterov=True)} | {
@@ -36,7 +36,7 @@ def optimizer_names() -> dict[str, Any]:
     }
 
 
-def optimizer_name(given: Any) -> Any:
+def normalize_optimizer_name(given: Any) -> Any:
     """Map ``Adam`` or ``torch.optim.Adam`` to ``adam``; pass other values through."""
     if isinstance(given, torch.optim.Optimizer):
         raise InvalidArgumentError(
@@ -46,12 +46,14 @@ def optimizer_name(given: Any) -> Any:
         )
     if isinstance(given, str):
         return given.lower()
-    return next((k for k, kind in optimizer_names().items() if kind is given), given)
+    return next(
+        (k for k, kind in torch_optimizers_by_name().items() if kind is given), given
+    )
 
 
 def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) -> None:
     """Reject an optimizer or options that cannot be used for local steps."""
-    validate.one_of(tuple(sorted(optimizer_names())), optimizer=name)
+    validate.one_of(tuple(sorted(torch_optimizers_by_name())), optimizer=name)
     validate.of_type(Mapping, optimizer_options=options)
     for given, where in (("lr", "learning_rate"), ("weight_decay", "weight_decay")):
         if given in options:
@@ -77,7 +79,7 @@ def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) 
     try:
         if name in BY_LAYER:
             arguments = optimizer_arguments(name, options, weight_decay)
-            optimizer_names()[name]([torch.zeros(2, 3)], lr=0.1, **arguments)
+            torch_optimizers_by_name()[name]([torch.zeros(2, 3)], lr=0.1, **arguments)
             return
         together = _is_elementwise(name, hashable_options(options), weight_decay)
     except (TypeError, ValueError, RuntimeError, AssertionError) as error:
@@ -86,9 +88,10 @@ def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) 
         )
         raise InvalidArgumentError(
             "optimizer: must accept "
-            f"optimizer_options={validate.safe_repr(dict(options))}, got from {name}: "
-            f"{said}; see "
-            f"torch.optim.{getattr(optimizer_names()[name], '__name__', 'SGD')}"
+            f"optimizer_options={validate.safe_repr(dict(options))}, got from "
+            f"{name}: {said}; see "
+            "torch.optim."
+            f"{getattr(torch_optimizers_by_name()[name], '__name__', 'SGD')}"
         ) from error
     if not together:
         raise InvalidArgumentError(
@@ -117,7 +120,7 @@ def optimizer_arguments(
     name: str, options: Mapping[str, Any], weight_decay: float
 ) -> dict[str, Any]:
     """Return the optimizer's constructor arguments other than the learning rate."""
-    taken = inspect.signature(optimizer_names()[name]).parameters
+    taken = inspect.signature(torch_optimizers_by_name()[name]).parameters
     found = {
         key: tuple(value) if isinstance(value, list) else value
         for key, value in options.items()
@@ -148,7 +151,7 @@ def probe_optimizer_state(
     """Find an optimizer's state by a trial step; see ``optimizer_state_names``."""
     rows = torch.ones(2, 3)
     rows.grad = torch.ones(2, 3)
-    kind = optimizer_names()[name]
+    kind = torch_optimizers_by_name()[name]
     optimizer = kind(
         [rows], lr=0.1, **optimizer_arguments(name, dict(options), weight_decay)
     )
@@ -171,7 +174,7 @@ def _is_elementwise(
 
     def moved(which: slice) -> Tensor:
         rows = start[which].clone()
-        build = optimizer_names()[name]
+        build = torch_optimizers_by_name()[name]
         arguments = optimizer_arguments(name, dict(options), weight_decay)
         optimizer = build([rows], lr=0.1, **arguments)
         for gradient in gradients:

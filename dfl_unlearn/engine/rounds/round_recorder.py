@@ -9,15 +9,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     deviations_from_dsgd,
-    theory_violation,
+    why_dsgd_theory_fails,
 )
 from dfl_unlearn.errors import NumericalError
 
@@ -103,7 +103,7 @@ class Recorder:
         """Return the complete training record."""
         setup, config = self._setup, self._setup.config
         keep = config.record.parts
-        why = theory_violation(setup, despite=("tracker", "noise", "weights"))
+        why = why_dsgd_theory_fails(setup, despite=("tracker", "noise", "weights"))
         known = "steps" not in deviations_from_dsgd(
             config
         )  # otherwise even the loss is unknown
@@ -156,7 +156,7 @@ def _smoothness_bound(setup: EngineSetup) -> Assumption | None:
         return None
     largest = 0.0
     for part in setup.data.store.inputs.split(4096):
-        x = as_features(part.reshape(len(part), -1), torch.float64)
+        x = as_float_inputs(part.reshape(len(part), -1), torch.float64)
         largest = max(largest, float(x.square().sum(1).max()))
     bias = any(name.endswith("bias") for name in model.segments)
     found = model.constants(

@@ -20,16 +20,23 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import empty_rows, take_rows
+from dfl_unlearn._core.arrays import allocate_uninitialized, take_rows
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.device import device_of, to_device, to_host
+from dfl_unlearn.engine.device import device_of, to_device, to_numpy
 from dfl_unlearn.engine.failures.round_faults import (
     OWN_CHECKPOINT,
     ShardFaults,
     stale_slot_name,
 )
 from dfl_unlearn.engine.messages.inbox import Inbox
-from dfl_unlearn.engine.rounds.gossip import (
+from dfl_unlearn.engine.rounds.chunk_view import (
+    ChunkExecutor,
+    ChunkRows,
+    local_step_state_names,
+    restoring_idle_rows,
+    torch_optimizer_state_names,
+)
+from dfl_unlearn.engine.rounds.gossip_averaging import (
     DeviceWeights,
     as_csr,
     average,
@@ -38,13 +45,6 @@ from dfl_unlearn.engine.rounds.gossip import (
     with_values,
 )
 from dfl_unlearn.engine.rounds.local_training import LocalWork
-from dfl_unlearn.engine.rounds.peer_chunks import (
-    ChunkExecutor,
-    ChunkRows,
-    local_step_state_names,
-    restoring_idle_rows,
-    torch_optimizer_slots,
-)
 from dfl_unlearn.engine.trainers.interface import Report, optional_method, scalar_slots
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
@@ -131,7 +131,7 @@ class Shard:
         self._everyone = [(c, ChunkExecutor(work, c)) for c in work.merged_chunks()]
         self._peers = [_block_peers(block) for block in self._blocks]
         self._slots = slot_names(config)
-        self._stays = local_layer_slices(work.model, config)
+        self._stays = unaveraged_layer_slices(work.model, config)
         self._shared: Tensor | None = None
         if self._stays:
             sent = np.delete(np.arange(work.model.size), np.r_[tuple(self._stays)])
@@ -159,7 +159,7 @@ class Shard:
                 size = len(links.held), width
                 self._state[name] = self._zeros(size, dtype)
                 self._next[name] = self._zeros(size, dtype)
-            elif torch_optimizer_slots(self._config.local).get(name):
+            elif torch_optimizer_state_names(self._config.local).get(name):
                 # Step counts stay on the host, where torch's optimizers read them.
                 self._kept[name] = torch.zeros(len(params), width, dtype=dtype)
             else:
@@ -219,7 +219,7 @@ class Shard:
             for name in self._trainer.mixed:
                 held = self._state[name].numpy()
                 held[places], rest = np.hsplit(rest, [held.shape[1]])
-        inbox = self._inbox()
+        inbox = self._inbox_if_needed()
         with np.errstate(over="ignore", invalid="ignore"):
             for block, (place, weights) in zip(self._blocks, self._mixing, strict=True):
                 for name in self._trainer.mixed:
@@ -252,7 +252,9 @@ class Shard:
         """Continue with copies, leaving the lent tensors to their holder."""
         for lent in (self._state, self._kept, *self._past):
             for name, rows in lent.items():
-                copy = empty_rows(tuple(rows.shape), rows.dtype, rows.device)
+                copy = allocate_uninitialized(
+                    tuple(rows.shape), rows.dtype, rows.device
+                )
                 if lent is self._state:
                     # The new buffer's pages are first touched during mixing. By then
                     # the lent one is freed unless retained, so three never coexist.
@@ -294,7 +296,7 @@ class Shard:
             if name != OWN_CHECKPOINT:
                 rows[lost] = 0.0
         if OWN_CHECKPOINT in self._kept:
-            params, places = self._params()
+            params, places = self._params_and_positions()
             params[places[lost]] = self._kept[OWN_CHECKPOINT][lost]
 
     @contextmanager
@@ -315,7 +317,7 @@ class Shard:
         ):
             yield work
 
-    def _params(self) -> tuple[Tensor, Tensor]:
+    def _params_and_positions(self) -> tuple[Tensor, Tensor]:
         """Return the parameter array and the positions of the shard's peers in it."""
         if "params" in self._state:
             return self._state["params"], torch.from_numpy(self._places)
@@ -339,7 +341,7 @@ class Shard:
         for part in () if name in self._numbers else self._stays:
             out[:, part] = self._state[name][place, part]
 
-    def _inbox(self) -> Inbox | None:
+    def _inbox_if_needed(self) -> Inbox | None:
         """Return the round's inbox; None if the matrix product suffices."""
         faults = self._faults
         if self._combine is None and (faults is None or not faults.forgers):
@@ -402,7 +404,7 @@ class Shard:
         if every is None or self._faults is None or (t + 1) % every:
             return
         up = torch.from_numpy(np.flatnonzero(self._faults.up))
-        params, places = self._params()
+        params, places = self._params_and_positions()
         self._kept[OWN_CHECKPOINT][up] = params[places[up]]
 
     def switch_topology(self, links: ShardLinks) -> None:
@@ -438,7 +440,7 @@ class Shard:
         return [DeviceWeights(rows[each], dtype, self._device) for each in self._peers]
 
     def _zeros(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
-        return empty_rows(shape, dtype, self._device).zero_()
+        return allocate_uninitialized(shape, dtype, self._device).zero_()
 
     def _rows(self, state: dict[str, Tensor], chunk: Index) -> ChunkRows:
         return ChunkRows(state, self._kept, self._places, chunk)
@@ -454,26 +456,26 @@ class Shard:
             for chunk, report in self._told:
                 loss[chunk], norms[chunk] = report.loss, report.norms
         else:
-            loss, norms = fetch_metrics([self._told], len(loss))[0]
+            loss, norms = losses_and_norms_to_host([self._told], len(loss))[0]
         if self._faults is not None:
             norms[~self._faults.works] = 0.0
         return loss, norms
 
 
-def fetch_metrics(rounds: Sequence[Told], n: int) -> NDArray[np.float64]:
+def losses_and_norms_to_host(rounds: Sequence[Told], n: int) -> NDArray[np.float64]:
     """Copy losses and norms from the device in one transfer, ``(T, 2, n)``."""
     found = np.zeros((len(rounds), 2, n))
     parts = [(t, *part) for t, told in enumerate(rounds) for part in told]
     if parts:
         there = [each for *_, one in parts for each in (one.loss, one.norms)]
-        rest = to_host(torch.cat(cast(list[Tensor], there)))
+        rest = to_numpy(torch.cat(cast(list[Tensor], there)))
         for t, chunk, _ in parts:
             own, rest = np.split(rest, [2 * len(chunk)])
             found[t][:, chunk] = own.reshape(2, -1)
     return found
 
 
-def local_layer_slices(model: FlatModel, config: SimulationConfig) -> list[slice]:
+def unaveraged_layer_slices(model: FlatModel, config: SimulationConfig) -> list[slice]:
     """Return the parameter slices that are never averaged; see ``local_layers``."""
     found = {
         name: [s for key, s in model.segments.items() if _belongs_to_layer(key, name)]
@@ -506,7 +508,7 @@ def slot_names(config: SimulationConfig) -> tuple[str, ...]:
 
 def slot_widths(config: SimulationConfig, size: int) -> dict[str, int]:
     """Return the width per peer of ``params`` and of every slot."""
-    single = torch_optimizer_slots(config.local) | dict.fromkeys(
+    single = torch_optimizer_state_names(config.local) | dict.fromkeys(
         scalar_slots(config.trainer), True
     )
     names = ("params", *slot_names(config))

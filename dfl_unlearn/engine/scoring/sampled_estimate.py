@@ -26,10 +26,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.evaluation_subset import MOST, subsample_test_set
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.subsampled_test_set import MOST, subsample_test_set
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.scoring.batched_accuracy import (
+from dfl_unlearn.engine.scoring.per_sample_scores import (
     SampleScorer,
     find_duplicate_models,
 )

@@ -3,9 +3,9 @@
 The theory assumes honest peers that take the gradient steps of ``LocalSteps`` in
 synchronous rounds and average entire models with a doubly stochastic matrix. Every
 analysis of training (a bound, a derivative, a light cone, a guarantee) calls
-``theory_violation`` and lists the gaps that its own argument tolerates. Any other gap,
-including a kind unknown to it, rules it out. Trainers are identified by their exact
-class, since a subclass may behave arbitrarily.
+``why_dsgd_theory_fails`` and lists the gaps that its own argument tolerates. Any other
+gap, including a kind unknown to it, rules it out. Trainers are identified by their
+exact class, since a subclass may behave arbitrarily.
 """
 
 from collections.abc import Collection, Iterator
@@ -40,7 +40,7 @@ class Training(Protocol):
     def model(self) -> FlatModel: ...  # noqa: D102
 
 
-def theory_violation(training: Training, *, despite: tuple[Gap, ...] = ()) -> str:
+def why_dsgd_theory_fails(training: Training, *, despite: tuple[Gap, ...] = ()) -> str:
     """Return why D-SGD theory does not cover a run, ignoring the gaps in ``despite``.
 
     The result is a phrase that follows "trained with", or "" if the run is covered.

@@ -235,7 +235,7 @@ def message_bytes(config: "SimulationConfig", size: int) -> int:
     return config.item_size * sum(1 if m in single else size for m in trainer.mixed)
 
 
-def mixing_schedule(
+def trainer_mixing_topologies(
     trainer: Trainer, schedule: "TopologySchedule"
 ) -> "TopologySchedule":
     """Return the topologies that a trainer mixes with; usually the given ones."""

@@ -62,7 +62,7 @@ class LeastSquares(DSgd):
                 )
 
 
-def config_for_model(
+def closed_form_if_ridge_head(
     config: "SimulationConfig", model: FlatModel
 ) -> "SimulationConfig":
     """Return the configuration for training a model: closed form for ridge-head."""
@@ -78,10 +78,10 @@ def config_for_model(
         raise InvalidArgumentError(
             "per_class: must be False for a regression, got True; leave it out"
         )
-    return closed_form_config(config)
+    return with_least_squares_trainer(config)
 
 
-def closed_form_config(config: "SimulationConfig") -> "SimulationConfig":
+def with_least_squares_trainer(config: "SimulationConfig") -> "SimulationConfig":
     """Return settings with ``LeastSquares`` in place of the default trainer."""
     trainer = LeastSquares() if config.trainer == DSgd() else config.trainer
     if not isinstance(trainer, LeastSquares):

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.trainers.interface import (
     ChunkWork,

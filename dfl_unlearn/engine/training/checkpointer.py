@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
-from dfl_unlearn._core.signals import StoppedError, pending_signal
+from dfl_unlearn._core.graceful_shutdown import StoppedError, pending_signal
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.rounds.evaluation_history import Evaluated
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot

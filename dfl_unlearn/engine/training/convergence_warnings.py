@@ -2,10 +2,10 @@
 
 import numpy as np
 
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED, POOL
-from dfl_unlearn.engine.threads import limited_threads
 
 POINTS = 0.015
 """Smallest relevant gain in accuracy; it must also exceed two test samples."""

@@ -19,35 +19,35 @@ from torch import Tensor
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import Backend
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import (
-    protocol_seconds,
+    simulated_unlearning_seconds,
     split_work_over_peers,
 )
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.personal_state import STATISTICS, Personal
-from dfl_unlearn.engine.rounds.least_squares import (
-    ClosedFormBackend,
-    log_closed_form_round,
-)
-from dfl_unlearn.engine.rounds.objective import (
+from dfl_unlearn.engine.rounds.global_objective import (
     network_objective,
     objective_sample_weights,
 )
+from dfl_unlearn.engine.rounds.least_squares_backend import (
+    ClosedFormBackend,
+    log_closed_form_round,
+)
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.protocol_timer import read_work_clock
 from dfl_unlearn.errors import ResourceError, UnsupportedModelError
 from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE
 from dfl_unlearn.models.curvature.lbfgs import quasi_newton_minimize
-from dfl_unlearn.models.curvature.stored import hessian
-from dfl_unlearn.models.curvature.stored.kronecker_factors import (
-    check_layer_calls,
+from dfl_unlearn.models.curvature.stored import newton_step
+from dfl_unlearn.models.curvature.stored.kfac_step import (
+    check_each_layer_called_once,
     factor_dimensions,
-    factor_sums,
+    kronecker_factor_sums,
 )
-from dfl_unlearn.models.curvature.stored.ridge import (
+from dfl_unlearn.models.curvature.stored.ridge_integer_sums import (
     RidgeSums,
     check_samples_fit_exact_sums,
 )
@@ -70,8 +70,9 @@ class Statistics:
 
     Attributes:
         shared: Sums over all peers, and the point at which they were computed, by name.
-        own: Each peer's unweighted ``hessian_sums``; stored only if a request can
-            change the weights of one peer's samples relative to the others'.
+        own: Each peer's unweighted ``gradient_and_hessian_sums``; stored only if a
+            request can change the weights of one peer's samples relative to the
+            others'.
         holder: The only peer that has ``shared`` after a request; None if all peers do.
     """
 
@@ -84,7 +85,7 @@ class Statistics:
         """Return a run's statistics, or None if none match its state and data."""
         for peer, kept in run.personal.items():
             if _KEY in kept and kept[_KEY].equal(
-                _statistics_key(run.state, run.data, peer)
+                _model_and_retain_set_digest(run.state, run.data, peer)
             ):
                 return cls(
                     shared={
@@ -106,7 +107,7 @@ class Statistics:
         personal[peer] = {
             **personal.get(peer, {}),
             **{STATISTICS + name: value for name, value in self.shared.items()},
-            _KEY: _statistics_key(state, data, peer),
+            _KEY: _model_and_retain_set_digest(state, data, peer),
             _REDUCED: torch.tensor([int(self.holder is not None)]),
         }
         return personal
@@ -152,11 +153,11 @@ def check_statistics_storable(
     if statistics_kind(model) == "ridge":
         check_samples_fit_exact_sums(data)
     if statistics_kind(model) == "factors":
-        check_layer_calls(model, data.store.inputs[:1], config.torch_dtype)
+        check_each_layer_called_once(model, data.store.inputs[:1], config.torch_dtype)
     if statistics_kind(model) != "hessian" or config.peer_weighting != "uniform":
         return
     needed, budget = (
-        8 * data.n * hessian.hessian_sums_length(model),
+        8 * data.n * newton_step.hessian_sums_length(model),
         config.record.memory_budget,
     )
     if needed > budget:
@@ -167,13 +168,13 @@ def check_statistics_storable(
         )
 
 
-def with_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
+def with_curvature_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
     """Attach curvature statistics and their cost to a freshly trained run."""
     if isinstance(backend, ClosedFormBackend):  # training has already computed the sums
-        statistics, cost = compute_statistics(run, backend.sums)
+        statistics, cost = compute_curvature_statistics(run, backend.sums)
         cost["wall_seconds"] += backend.seconds
     else:
-        statistics, cost = compute_statistics(run)
+        statistics, cost = compute_curvature_statistics(run)
     member = int(run.topology.members[0])
     return replace(
         run,
@@ -182,7 +183,7 @@ def with_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
     )
 
 
-def compute_statistics(
+def compute_curvature_statistics(
     run: TrainedRun, sums: RidgeSums | None = None
 ) -> tuple[Statistics, dict[str, Any]]:
     """Compute the statistics of a run's current state, independent of any request.
@@ -209,7 +210,9 @@ def compute_statistics(
         "sample_gradients": round(float(each.sum())),
         "computing_peers": int((each > 0).sum()),
         "wall_seconds": read_work_clock() - began,
-        "simulated_seconds": protocol_seconds(log, pace, samples=0, requester=root),
+        "simulated_seconds": simulated_unlearning_seconds(
+            log, pace, samples=0, requester=root
+        ),
     }
 
 
@@ -245,12 +248,14 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
         most_steps=_MOST_STEPS,
         spend=summed,
     )
-    total = torch.zeros(hessian.hessian_sums_length(model), dtype=torch.float64)
+    total = torch.zeros(newton_step.hessian_sums_length(model), dtype=torch.float64)
     maxima, own = torch.zeros(2, dtype=torch.float64), {}
     apart = run.config.peer_weighting == "uniform"  # otherwise all weights are equal
     for peer in np.flatnonzero(data.retained).tolist() if apart else [None]:
         mine = data.keep if peer is None else data.keep & (data.owner == peer)
-        sums, largest = hessian.hessian_sums(model, data.store, mine, theta)
+        sums, largest = newton_step.gradient_and_hessian_sums(
+            model, data.store, mine, theta
+        )
         total += float(objective.weights[mine][0]) * sums
         maxima = torch.maximum(maxima, largest)
         if peer is not None:
@@ -258,9 +263,11 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
     summed(
         "hessian",
         len(total) + 2,
-        objective.rows * hessian.hessian_cost_per_sample(model),
+        objective.rows * newton_step.hessian_cost_per_sample(model),
     )
-    rounding = total.new_tensor([hessian.rounding_error_bound(model, len(data.store))])
+    rounding = total.new_tensor(
+        [newton_step.rounding_error_bound(model, len(data.store))]
+    )
     shared = {"point": theta, "sums": total, "maxima": maxima, "rounding": rounding}
     return Statistics(shared=shared, own=own)
 
@@ -268,7 +275,7 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
 def _kronecker_statistics(run: TrainedRun, transport: Transport) -> Statistics:
     weighting, theta = run.config.peer_weighting, run.state.mean()
     objective = network_objective(run.model, run.data, weighting)
-    found = factor_sums(
+    found = kronecker_factor_sums(
         objective, theta.to(run.config.torch_dtype), label_sampling_uniforms(run)
     )
     transport.work(split_work_over_peers(found.work, run.data))
@@ -278,7 +285,7 @@ def _kronecker_statistics(run: TrainedRun, transport: Transport) -> Statistics:
     return Statistics(shared={"point": theta, "sums": found.sums, "weights": weights})
 
 
-def _statistics_key(state: PeerState, data: PeerData, peer: int) -> Tensor:
+def _model_and_retain_set_digest(state: PeerState, data: PeerData, peer: int) -> Tensor:
     """Return a digest of the model and the retain set that statistics belong to."""
     digest = sha256(raw_bytes(state.params[peer]))
     digest.update(data.keep.tobytes() + data.counted.tobytes())

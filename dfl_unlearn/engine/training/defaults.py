@@ -12,12 +12,12 @@ import torch
 from torch import nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.norm_bounds import squared_norm_bound
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.match_inputs import coerce_labels
-from dfl_unlearn.engine.trainers.least_squares import config_for_model
+from dfl_unlearn.engine.match_inputs import float_labels_to_classes
+from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.ridge import RidgeHead
@@ -66,7 +66,7 @@ def converging(
         0.5
     """
     validate.of_type(PeerData, data=data)
-    data = coerce_labels(model, data)
+    data = float_labels_to_classes(model, data)
     model = as_model(model, data)
     if isinstance(model, RidgeHead):  # local steps are used only after a request
         local = LocalSteps(
@@ -74,7 +74,7 @@ def converging(
         )
         asked = 1 if rounds is None else rounds
         config = SimulationConfig(rounds=asked, seed=seed, local=local, dtype="float64")
-        return config_for_model(config, model)
+        return closed_form_if_ridge_head(config, model)
     linear = model.convex and model.jacobian_bound is None
     usual = CONVEX_ROUNDS if linear else NETWORK_ROUNDS
     rounds = usual if rounds is None else rounds

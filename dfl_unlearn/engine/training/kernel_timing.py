@@ -13,15 +13,15 @@ import numpy as np
 import torch
 
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
 from dfl_unlearn.engine.device import (
     deterministic_device,
     device_of,
     synchronize_device,
 )
-from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.loop import initial_params
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models.flat import FlatModel
@@ -56,7 +56,7 @@ def with_fastest_kernel(
     )
     for name in others:
         try:
-            named = select_kernel(data, model, replace(config, kernel=name))
+            named = with_auto_kernel_resolved(data, model, replace(config, kernel=name))
             seconds[name] = _time_kernel(data, model, named)
         except (DflUnlearnError, RuntimeError) as error:
             _log.debug("kernel %s: does not support this run (%s)", name, error)

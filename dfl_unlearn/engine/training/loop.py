@@ -16,6 +16,8 @@ from torch import Tensor
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import Backend, peek_state
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.callbacks import (
     Callback,
     ProgressLog,
@@ -25,7 +27,7 @@ from dfl_unlearn.engine.callbacks import (
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.events.backend import EventBackend, make_local_backend
 from dfl_unlearn.engine.failures.round_faults import FaultCounter
-from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.messages.simulated_time import TrainingClock
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.evaluation_history import (
@@ -33,31 +35,29 @@ from dfl_unlearn.engine.rounds.evaluation_history import (
     is_evaluation_due,
     rows_to_history,
     run_digest,
-    scores_and_consensus,
+    scores_and_consensus_distance,
     versions,
 )
-from dfl_unlearn.engine.rounds.gpu_rounds import GpuBackend
+from dfl_unlearn.engine.rounds.global_objective import network_objective
+from dfl_unlearn.engine.rounds.gpu_backend import GpuBackend
 from dfl_unlearn.engine.rounds.inline_backend import Inline
-from dfl_unlearn.engine.rounds.least_squares import (
+from dfl_unlearn.engine.rounds.least_squares_backend import (
     ClosedFormBackend,
     is_closed_form,
     log_closed_form_round,
 )
-from dfl_unlearn.engine.rounds.objective import network_objective
 from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.run import TrainedRun, continuation_config
 from dfl_unlearn.engine.scoring.sampled_estimate import scoring_numerics_entries
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.checkpointer import Checkpointer, NullCheckpointer
-from dfl_unlearn.engine.training.curvature_statistics import with_statistics
+from dfl_unlearn.engine.training.curvature_statistics import with_curvature_statistics
 from dfl_unlearn.engine.training.divergence_warning import DivergenceMonitor
-from dfl_unlearn.engine.training.memory_estimate import training_memory
+from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
 from dfl_unlearn.engine.training.privacy_spending import (
     rng_after_request,
-    spend_training_budget,
-    with_allowed_record,
+    spend_training_privacy_budget,
+    with_storable_record_parts,
 )
 from dfl_unlearn.engine.training.protocol_timer import untimed
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
@@ -86,18 +86,18 @@ class TrainingPlan:
 
     def __post_init__(self) -> None:
         """Restrict the record."""
-        object.__setattr__(self, "config", with_allowed_record(self.config))
+        object.__setattr__(self, "config", with_storable_record_parts(self.config))
 
     @cached_property
     def kernel_config(self) -> SimulationConfig:
         """``config`` with the kernel resolved; lazy, since that may compile C code."""
         recorded = self.arithmetic.get("kernel")
-        return select_kernel(self.data, self.model, self.config, recorded)
+        return with_auto_kernel_resolved(self.data, self.model, self.config, recorded)
 
     def check_memory(self, *, stored: bool) -> None:
         """Raise if training, with a run folder if ``stored``, would not fit."""
         inputs = self.data, self.model, self.config, self.execution
-        estimate = training_memory(*inputs, stored=stored, topology=self.topology)
+        estimate = peak_training_memory(*inputs, stored=stored, topology=self.topology)
         estimate.check(allow_large=self.execution.allow_large)
 
 
@@ -125,7 +125,7 @@ def train(
     rng = RngTree(config.seed) if rng is None else rng
     if ledger is None:
         ledger = PrivacyLedger(config.privacy_budget)
-        spend_training_budget(ledger, config.private, config.rounds)
+        spend_training_privacy_budget(ledger, config.private, config.rounds)
     checkpointer = checkpointer or NullCheckpointer(execution)
     initial = initial_state(model, data.n, config, rng)
     first = initial if start is None else start.state
@@ -175,7 +175,7 @@ def train(
                     watch.update(info.round, info.loss)
                     if is_evaluation_due(t + 1, config):
                         with untimed():
-                            scores, consensus = scores_and_consensus(
+                            scores, consensus = scores_and_consensus_distance(
                                 setup,
                                 peek_state(backend),
                                 arithmetic=used,
@@ -184,8 +184,8 @@ def train(
                         rows.append(
                             (
                                 t + 1,
-                                _impute_departed(info.loss, topology),
-                                _impute_departed(scores, topology),
+                                _mean_impute_departed_peers(info.loss, topology),
+                                _mean_impute_departed_peers(scores, topology),
                                 consensus,
                                 time.perf_counter() - began,
                                 info.simulated_seconds,
@@ -234,7 +234,11 @@ def train(
             **seen.info(),
         },
     )
-    return with_statistics(run, backend) if "curvature" in config.record.parts else run
+    return (
+        with_curvature_statistics(run, backend)
+        if "curvature" in config.record.parts
+        else run
+    )
 
 
 def _select_backend(config: SimulationConfig, execution: ExecutionConfig) -> Backend:
@@ -266,7 +270,7 @@ def _count_sample_gradients(backend: Backend, setup: EngineSetup, done: int) -> 
     return done * samples_per_round(setup.data, setup.config)
 
 
-def _impute_departed(
+def _mean_impute_departed_peers(
     values: NDArray[np.float64], topology: Topology
 ) -> NDArray[np.float64]:
     """Replace the values of departed peers by the mean of the remaining peers."""
@@ -320,7 +324,7 @@ def continue_training(
     if rounds == 0:
         return state, 0
     config = continuation_config(run)
-    spend_training_budget(run.ledger, config.private, rounds, first=state.round)
+    spend_training_privacy_budget(run.ledger, config.private, rounds, first=state.round)
     backend, rng = (
         make_local_backend(config),
         rng_after_request(run.rng, run.ledger, config.private),

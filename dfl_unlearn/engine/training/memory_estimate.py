@@ -3,8 +3,8 @@
 The estimate adds up what the engine is known to hold at its peak: the double-buffered
 state, the scores and sums of an evaluation, the record's checkpoints, the kernel's
 buffers, the memory of every Ray worker, and GPU memory
-(``engine.training.device_memory``). Memory that the program and its data already use is
-measured. ``benchmarks/memory.py`` compares the estimate with the measured peak.
+(``engine.training.gpu_memory_estimate``). Memory that the program and its data already
+use is measured. ``benchmarks/memory.py`` compares the estimate with the measured peak.
 """
 
 from collections.abc import Iterator
@@ -15,25 +15,25 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
-from dfl_unlearn.data.evaluation_subset import num_test_samples_used
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.subsampled_test_set import num_test_samples_used
+from dfl_unlearn.engine.available_resources import available_memory as available_memory
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.device import device_of, free_gpu_memory
 from dfl_unlearn.engine.failures.round_faults import stale_slot_names
-from dfl_unlearn.engine.kernels.selection import resolve_kernel
+from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.messages.inbox import AT_ONCE
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.resources import available_memory as available_memory
-from dfl_unlearn.engine.rounds.local_training import blocks_per_unit, resolve_chunk_size
+from dfl_unlearn.engine.rounds.local_training import blocks_per_unit, peers_per_chunk
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.batched_accuracy import SCORE_BYTES
+from dfl_unlearn.engine.scoring.per_sample_scores import SCORE_BYTES
 from dfl_unlearn.engine.trainers.interface import optional_method, scalar_slots
-from dfl_unlearn.engine.training.device_memory import (
+from dfl_unlearn.engine.training.gpu_memory_estimate import (
     gpu_memory_breakdown,
-    max_batch_size,
+    largest_peer_batch_size,
 )
-from dfl_unlearn.engine.training.privacy_spending import with_allowed_record
+from dfl_unlearn.engine.training.privacy_spending import with_storable_record_parts
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
@@ -140,7 +140,7 @@ def skip_memory_checks(allowed: bool = True) -> Iterator[None]:
         _large.reset(token)
 
 
-def training_memory(
+def peak_training_memory(
     data: PeerData,
     model: FlatModel,
     config: SimulationConfig,
@@ -154,7 +154,7 @@ def training_memory(
     ``topology`` determines which models Ray workers exchange; None assumes that every
     worker needs all of them.
     """
-    config = with_allowed_record(config)
+    config = with_storable_record_parts(config)
     state = data.n * model.size * config.item_size
     single = set(scalar_slots(config.trainer))
     slots = len(set(slot_names(config)) - single)
@@ -304,12 +304,12 @@ def _finalization_memory(
 def retraining_memory(run: TrainedRun, execution: ExecutionConfig) -> MemoryEstimate:
     """Estimate the peak memory of retraining a run, without a record."""
     config = replace(run.config, record=RecordPlan(parts=frozenset()))
-    return training_memory(
+    return peak_training_memory(
         run.data, run.model, config, execution, topology=run.topology
     )
 
 
-def influence_memory(run: TrainedRun, *, kept: int) -> MemoryEstimate:
+def influence_trace_memory(run: TrainedRun, *, kept: int) -> MemoryEstimate:
     """Estimate the peak memory of an exact influence trace.
 
     ``kept`` is the number of rounds whose derivatives are stored; 0 stores only norms.
@@ -359,7 +359,7 @@ def _ray_memory(
         MemoryComponent(name="Ray itself", nbytes=RAY_BYTES, remedy="engine='inline'"),
         MemoryComponent(
             name=f"{workers} workers with torch",
-            nbytes=workers * worker_memory(data),
+            nbytes=workers * worker_baseline_memory(data),
             remedy=fewer,
         ),
         MemoryComponent(
@@ -388,9 +388,9 @@ def _count_remote_models(
     topology: Topology | None,
 ) -> int:
     """Return the total number of remote peers' models that the workers hold."""
-    from dfl_unlearn.engine.ray.block_assignment import split_blocks
+    from dfl_unlearn.engine.ray.block_assignment import assign_blocks_to_workers
 
-    cut = split_blocks(data.sizes, config, execution.workers)
+    cut = assign_blocks_to_workers(data.sizes, config, execution.workers)
     if topology is None:
         return data.n * (len(cut) - 1)
     weights, total = topology.weights, 0
@@ -404,13 +404,16 @@ def _count_remote_models(
 
 def _chunk_bytes(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
     """Return the bytes of the buffers for one step of a chunk."""
-    peers = min(resolve_chunk_size(config), config.block_peers, data.n)
-    slots = max_batch_size(data, config)
+    peers = min(peers_per_chunk(config), config.block_peers, data.n)
+    slots = largest_peer_batch_size(data, config)
     width = int(np.prod(data.store.inputs.shape[1:]))
     rows = peers * slots * (2 * width) * config.item_size
     gradients = 2 * peers * model.size * config.item_size
     clipped = config.clip_norm is not None
-    if clipped and resolve_kernel(model, config) not in ("stacked", "compiled"):
+    if clipped and requested_or_default_kernel(model, config) not in (
+        "stacked",
+        "compiled",
+    ):
         gradients += slots * model.size * config.item_size  # one per sample
     noise = peers * model.size * 16 if config.private is not None else 0
     order = 8 * len(data.store) * 2
@@ -430,7 +433,7 @@ def _scoring_bytes(data: PeerData, model: FlatModel, config: SimulationConfig) -
     return (2 * rows * width + weights) * config.item_size + 3 * logits
 
 
-def worker_memory(data: PeerData) -> int:
+def worker_baseline_memory(data: PeerData) -> int:
     """Return the baseline memory of a worker, before it holds any peer.
 
     It is about the private memory of this process without its data.

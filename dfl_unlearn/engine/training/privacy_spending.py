@@ -3,9 +3,9 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from dfl_unlearn.accounting.amplification_conditions import sampled_gaussian
 from dfl_unlearn.accounting.ledger.entries import EVERYONE
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.accounting.subsampling import sampled_gaussian
 from dfl_unlearn.engine.trainers.interface import PrivateSteps
 from dfl_unlearn.rng import RngTree
 
@@ -16,7 +16,7 @@ TRAINING = "training"
 """Request id under which training appears in the ledger."""
 
 
-def spend_training_budget(
+def spend_training_privacy_budget(
     ledger: PrivacyLedger, private: PrivateSteps | None, rounds: int, *, first: int = 0
 ) -> None:
     """Spend the record-level privacy budget of private rounds, if any.
@@ -61,7 +61,7 @@ def rng_after_request(
     return rng.child(ledger.attempt.key)
 
 
-def with_allowed_record(config: "SimulationConfig") -> "SimulationConfig":
+def with_storable_record_parts(config: "SimulationConfig") -> "SimulationConfig":
     """Return the configuration with only the record parts that it may store.
 
     The training residual and the curvature statistics need noiseless all-reduces, so

@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import REPLICAS, check_limit
+from dfl_unlearn._core.run_size_limits import REPLICAS, check_limit
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.evaluation.audits.canaries import Canaries, with_canaries
+from dfl_unlearn.evaluation.audits.canaries import Canaries, retrain_with_canaries
 from dfl_unlearn.evaluation.audits.distinguishers import (
     NAMES,
     AdversaryKnowledge,
@@ -35,7 +35,7 @@ from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     max_auditable_epsilon,
 )
 from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
-from dfl_unlearn.evaluation.audits.noise_checks import (
+from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
     degrees_of_freedom,
     measured_std,
@@ -114,7 +114,9 @@ def audit_epsilon(
         protocol = unlearners.build(protocol)
     request = resolve_with_id(run, request)
     with limited_threads(run.config.threads):
-        setting = AuditSetting.of(with_canaries(run, request, canaries), request)
+        setting = AuditSetting.of(
+            retrain_with_canaries(run, request, canaries), request
+        )
         worlds = build_audit_experiment(setting, protocol)
         audit = _ManyRunAudit(
             setting, worlds, names, replicas, gamma, progress or no_progress
@@ -187,7 +189,7 @@ class _ManyRunAudit:
         """Run the negative control that omits the correction, with matching noise."""
         worlds = self._worlds
         starts = worlds.uncorrected(params)
-        ratio = self._control_shift_ratio(claim)
+        ratio = self._min_refuting_shift_to_noise(claim)
         noise = worlds.shift(starts.mean(0)) / ratio
         count = len(params)
         self._progress("control without correction", 0, count)
@@ -211,7 +213,7 @@ class _ManyRunAudit:
         self, claim: AuditClaim, params: Tensor, trees: Sequence[RngTree]
     ) -> tuple[AuditResult, Tensor]:
         """Return the float64 noise-free control and its releases, ``(k, N, P)``."""
-        count = self._control_replica_count(claim)
+        count = self._replicas_to_refute_control(claim)
         still = [ZeroNoiseTree(tree.seed) for tree in trees[:count]]
         exact = copy.copy(self._worlds)
         exact.setting = in_float64(self._setting)
@@ -245,7 +247,7 @@ class _ManyRunAudit:
         variances = np.square(measured_std(samples))
         return math.sqrt(variances.mean()), degrees_of_freedom(samples) * worlds.sources
 
-    def _control_shift_ratio(self, claim: AuditClaim) -> int:
+    def _min_refuting_shift_to_noise(self, claim: AuditClaim) -> int:
         """Return the smallest shift-to-noise ratio expected to refute the guarantee."""
         counted = self._replicas - self._replicas // 2
         gamma = self._gamma / len(self._names)
@@ -257,7 +259,7 @@ class _ManyRunAudit:
                 return ratio
         return SHIFTS[-1]
 
-    def _control_replica_count(self, claim: AuditClaim) -> int:
+    def _replicas_to_refute_control(self, claim: AuditClaim) -> int:
         """Return the replica count that refutes a noise-free release with a margin."""
         gamma = self._gamma / len(self._names)
         half = min(_LEAST_CONTROL, self._replicas // 2)

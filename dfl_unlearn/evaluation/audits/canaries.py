@@ -17,13 +17,13 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.fixed_points import retain_set_of
-from dfl_unlearn.tracing.independent_trainings import train_replicas
+from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 
 Canaries = Literal["none", "flipped", "aligned", "dirac"]
 CANARIES: tuple[Canaries, ...] = get_args(Canaries)
 
 
-def with_canaries(
+def retrain_with_canaries(
     run: TrainedRun, request: ForgetRequest, canaries: Canaries
 ) -> TrainedRun:
     """Return the run retrained with canaries in place of the forget set.
@@ -53,7 +53,7 @@ def with_canaries(
         labels[goes] = labels.max() if data.num_classes == 0 else data.num_classes - 1
     store = replace(data.store, inputs=inputs, labels=labels)
     other = run.replaced(data=replace(data, store=store, recipe=None))
-    params = train_replicas(other, [run.rng]).params[0]
+    params = retrain_replicas_from_scratch(other, [run.rng]).params[0]
     state = PeerState(params=params, round=run.config.rounds)
     return replace(other, state=state, record=run.record)
 

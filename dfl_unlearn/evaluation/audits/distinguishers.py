@@ -29,10 +29,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import vmap
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     Threshold,
-    best_threshold,
+    best_threshold_rule,
     epsilon_lower_bound,
 )
 from dfl_unlearn.models.flat import FlatModel
@@ -99,7 +99,7 @@ def count_distinguisher_errors(
     k, n = fitted
     counts = []
     for name in names:
-        score, rule = _fit_statistic(
+        score, rule = _fit_score_and_threshold(
             name, known, reference[:k], unlearned[:n], delta=delta, gamma=gamma
         )
         errors = rule.errors(score(reference[k:]), score(unlearned[n:]))
@@ -107,7 +107,7 @@ def count_distinguisher_errors(
     return counts
 
 
-def _fit_statistic(
+def _fit_score_and_threshold(
     name: str,
     known: AdversaryKnowledge,
     reference: Tensor,
@@ -124,7 +124,7 @@ def _fit_statistic(
     for place in places:
         score = _SCORES[name](known, place, reference, unlearned)
         low, high = score(reference), score(unlearned)
-        rule = best_threshold(low, high, delta, gamma)
+        rule = best_threshold_rule(low, high, delta, gamma)
         wrong, missed = rule.errors(low, high)
         bound = epsilon_lower_bound(wrong, len(low), missed, len(high), delta, gamma)
         if best is None or bound > best[0]:
@@ -216,7 +216,7 @@ def _distance_score(
 def _loss_score(
     known: AdversaryKnowledge, place: int | None, reference: Tensor, unlearned: Tensor
 ) -> Score:
-    inputs = as_features(known.inputs, torch.float64)
+    inputs = as_float_inputs(known.inputs, torch.float64)
     labels = known.labels.double() if known.labels.is_floating_point() else known.labels
 
     def one(row: Tensor) -> Tensor:

@@ -114,7 +114,7 @@ class Threshold:
         return len(reference) - over_reference, over_unlearned
 
 
-def best_threshold(
+def best_threshold_rule(
     scores_reference: ArrayLike, scores_unlearned: ArrayLike, delta: float, gamma: float
 ) -> Threshold:
     """Return the rule, of either direction, with the largest bound on these scores.

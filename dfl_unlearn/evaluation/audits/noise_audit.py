@@ -15,12 +15,12 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.evaluation.audits.noise_checks import (
+from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
     TOLERANCE,
-    correlation_limit,
+    chance_correlation_threshold,
     degrees_of_freedom,
     largest_correlation,
     measured_std,
@@ -105,7 +105,7 @@ def audit_noise_std(
         gamma=gamma,
         noise_std_measured=float(stds[np.abs(stds - claimed).argmax()]),
         noise_samples=degrees_of_freedom(samples),
-        noise_flaws=find_noise_flaws(first, second, worlds.sources, gamma),
+        noise_flaws=find_noise_sharing_flaws(first, second, worlds.sources, gamma),
         shift_measured=max(worlds.shift(row) for row in rows),
         seeds=(f"audit/{run.rng.seed}/noise", f"audit/{run.rng.seed}/unlearned"),
         versions=versions(),
@@ -143,7 +143,7 @@ def release_for_two_requests(
     return found[0], found[1]
 
 
-def find_noise_flaws(
+def find_noise_sharing_flaws(
     first: Tensor, second: Tensor, sources: int, gamma: float
 ) -> tuple[str, ...]:
     """Return a message for each way in which noise is wrongly shared or independent.
@@ -157,7 +157,7 @@ def find_noise_flaws(
     numbers = degrees_of_freedom(rows)
     if sources > 1:
         alike = largest_correlation(rows)
-        limit = correlation_limit(numbers, sources, level)
+        limit = chance_correlation_threshold(numbers, sources, level)
         if alike > limit:
             found.append(
                 f"two peers' noises correlate by {alike:.3f} > {limit:.3f}, but the "
@@ -174,7 +174,7 @@ def find_noise_flaws(
         )
     flat = [x.reshape(len(x), 1, -1) for x in (rows, again)]
     alike = largest_correlation(np.concatenate(flat, axis=1))
-    limit = correlation_limit(numbers * sources, 2, level)
+    limit = chance_correlation_threshold(numbers * sources, 2, level)
     if alike > limit:
         found.append(
             f"the noises of two releases correlate by {alike:.3f} > {limit:.3f}, but "

@@ -18,14 +18,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.canaries import Canaries, with_canaries
+from dfl_unlearn.evaluation.audits.canaries import Canaries, retrain_with_canaries
 from dfl_unlearn.evaluation.audits.references.fixed_points import retain_set_of
 from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditExperiment,
@@ -41,7 +41,7 @@ from dfl_unlearn.evaluation.audits.references.select_reference import (
 from dfl_unlearn.evaluation.audits.result import AuditResult
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import versions
-from dfl_unlearn.tracing.independent_trainings import train_replicas
+from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, protocols
 
 
@@ -89,12 +89,12 @@ def one_run_audit(
     validate.integer(at_least=2, at_most=size, guesses=guesses)
     guesses -= guesses % 2
     with limited_threads(run.config.threads):
-        run = with_canaries(run, request, canaries)
+        run = retrain_with_canaries(run, request, canaries)
         rows = np.flatnonzero(run.data.keep & ~retain_set_of(run, request).keep)
         tree = RngTree(f"audit/{run.rng.seed}").child("one-run")
-        there = _sample_inclusion(tree, len(rows))
+        there = _draw_canary_inclusion_mask(tree, len(rows))
         part = run.replaced(data=_drop_excluded_canaries(run, request, rows[~there]))
-        params = train_replicas(part, [tree]).params[0]
+        params = retrain_replicas_from_scratch(part, [tree]).params[0]
         local = rows - run.data.offsets[request.requester]
         asked = replace(request, items=(tuple(local[there].tolist()),))
         state = PeerState(params=params, round=run.config.rounds)
@@ -140,7 +140,7 @@ def one_run_audit(
     return result(found, "", result(control, "nothing forgotten, no noise"))
 
 
-def _sample_inclusion(tree: RngTree, count: int) -> NDArray[np.bool_]:
+def _draw_canary_inclusion_mask(tree: RngTree, count: int) -> NDArray[np.bool_]:
     """Sample the inclusion mask, redrawing if all or no canaries are included."""
     draw = 0
     while True:
@@ -174,7 +174,7 @@ def _canary_loss_gain(
     """Return how much better a model fits each canary than the exact target does."""
     run = setting.run
     at = torch.from_numpy(rows)
-    inputs = as_features(run.data.store.inputs[at], torch.float64)
+    inputs = as_float_inputs(run.data.store.inputs[at], torch.float64)
     labels = run.data.store.labels[at]
     labels = labels.double() if labels.is_floating_point() else labels
     target = worlds.target.rows.mean(0)

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, get_args
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.corruption import SENSELESS
+from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
@@ -25,7 +25,7 @@ from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     one_run_epsilon,
     per_sample_guarantee,
 )
-from dfl_unlearn.evaluation.audits.noise_checks import ENOUGH, TOLERANCE
+from dfl_unlearn.evaluation.audits.noise_statistical_tests import ENOUGH, TOLERANCE
 
 AuditTest = Literal["many-run", "one-run", "noise"]
 Verdict = Literal["consistent", "refuted", "powerless", "invalid"]

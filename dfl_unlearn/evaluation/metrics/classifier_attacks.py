@@ -79,13 +79,13 @@ def mia_entropy(view: EvaluationView) -> Tensor:
 def mia_confidence(view: EvaluationView) -> Tensor:
     """Confidence-based MIA efficacy: fraction of the forget set called non-members.
 
-    Attack (b), on the confidence in the label; ``svc_efficacy`` offers other features.
-    The ideal is the retrained model's value; higher is not better.
+    Attack (b), on the confidence in the label; ``svm_nonmember_fraction`` offers other
+    features. The ideal is the retrained model's value; higher is not better.
     """
-    return svc_efficacy(view, "confidence")
+    return svm_nonmember_fraction(view, "confidence")
 
 
-def svc_efficacy(view: EvaluationView, key: Key = "confidence") -> Tensor:
+def svm_nonmember_fraction(view: EvaluationView, key: Key = "confidence") -> Tensor:
     """Return, per peer, the fraction of the forget set that an SVM calls non-members.
 
     Attack (b): C = 3 and an RBF kernel with gamma = 1 / features. The non-members are

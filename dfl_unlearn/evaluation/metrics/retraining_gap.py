@@ -28,7 +28,7 @@ def gap(view: EvaluationView) -> Tensor:
 
     One value for the network: the metrics are first averaged over peers.
     """
-    return _metric_differences(view)[:, view.members].mean(dim=1).abs().mean()
+    return _metrics_minus_retrained(view)[:, view.members].mean(dim=1).abs().mean()
 
 
 @metrics.register("paired-gap")
@@ -38,10 +38,10 @@ def paired_gap(view: EvaluationView) -> Tensor:
 
     Its mean over peers is never below ``gap``.
     """
-    return _metric_differences(view).abs().mean(dim=0)
+    return _metrics_minus_retrained(view).abs().mean(dim=0)
 
 
-def _metric_differences(view: EvaluationView) -> Tensor:
+def _metrics_minus_retrained(view: EvaluationView) -> Tensor:
     """Return each peer's metrics minus its retrained model's, shape ``(4, N)``."""
     reference = view.at("reference")
     return torch.stack([figure(view) - figure(reference) for figure in _FOUR])

@@ -16,8 +16,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import write_file
-from dfl_unlearn._core.key_value import (
+from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn._core.key_value_format import (
     distinguishing_settings,
     distinguishing_settings_by_group,
 )

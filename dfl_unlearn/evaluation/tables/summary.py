@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.key_value import distinguishing_settings_by_group
+from dfl_unlearn._core.key_value_format import distinguishing_settings_by_group
 from dfl_unlearn.evaluation.tables.columns import ATTACKS, NETWORK, WORLDS
 
 _COUNTED = ("bytes", "messages", "gradients", "rounds")

@@ -5,7 +5,7 @@ them.
 """
 
 from dfl_unlearn.experiment.sweeps.config_files import load_sweep
-from dfl_unlearn.experiment.sweeps.failures import Failure, failed_cases
+from dfl_unlearn.experiment.sweeps.failure_log import Failure, failed_cases
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep, case_name
 from dfl_unlearn.experiment.sweeps.run import run_sweep
 

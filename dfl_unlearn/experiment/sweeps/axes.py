@@ -30,7 +30,7 @@ _NOT_AXES = {
 }
 
 
-def swept_fields(axis: str) -> tuple[tuple[str, ...], ...]:
+def parse_axis_paths(axis: str) -> tuple[tuple[str, ...], ...]:
     """Parse an axis such as ``a.b.0`` or ``a.b,c.d``.
 
     Returns:
@@ -72,7 +72,7 @@ def check_axes(axes: Mapping[str, Any], mode: Mode, samples: int | None) -> None
         integer(error=ConfigError, at_least=1, at_most=MAX_CASES, samples=samples)
     known: dict[tuple[str, ...], str] = {}
     for axis, values in axes.items():
-        for keys in swept_fields(axis):
+        for keys in parse_axis_paths(axis):
             if keys in known:
                 raise ConfigError(
                     f"axes: {'.'.join(keys)} must vary once, got it in "
@@ -139,7 +139,10 @@ def sweep_points(
     if mode == "random":
         assert samples is not None
         return [
-            {axis: _sample_axis(axis, values, seed, k) for axis, values in axes.items()}
+            {
+                axis: _draw_axis_value(axis, values, seed, k)
+                for axis, values in axes.items()
+            }
             for k in range(samples)
         ]
     if mode == "zip" and axes:
@@ -149,7 +152,7 @@ def sweep_points(
     return [dict(zip(axes, row, strict=True)) for row in rows]
 
 
-def _sample_axis(axis: str, values: Any, seed: int, k: int) -> Any:
+def _draw_axis_value(axis: str, values: Any, seed: int, k: int) -> Any:
     """Draw the k-th value of an axis, independently of all other draws.
 
     Returns:
@@ -183,7 +186,7 @@ def to_json_value(value: Any) -> Any:
     return str(value) if isinstance(value, Path) else value
 
 
-def split_values(text: str) -> list[str]:
+def split_at_top_level_commas(text: str) -> list[str]:
     """Split ``a,b,c`` at commas outside brackets, braces and quotes; strip blanks."""
     parts, depth, quote, begin = [], 0, "", 0
     for k, letter in enumerate(text):

@@ -10,7 +10,11 @@ from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.config_file import parse_override, read_config_file
 from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.experiment import set_nested_value
-from dfl_unlearn.experiment.sweeps.axes import Mode, split_values, to_json_value
+from dfl_unlearn.experiment.sweeps.axes import (
+    Mode,
+    split_at_top_level_commas,
+    to_json_value,
+)
 from dfl_unlearn.experiment.sweeps.plan import Sweep
 
 
@@ -120,7 +124,10 @@ def _apply_override(
             "unlearning.0.epsilon=0.5,1.0"
         )
     fields = axis.split(",")
-    values = [parse_override(f"{fields[0]}={part}")[1] for part in split_values(given)]
+    values = [
+        parse_override(f"{fields[0]}={part}")[1]
+        for part in split_at_top_level_commas(given)
+    ]
     ranged = mode == "random" and isinstance(values[0], dict) and "low" in values[0]
     if len(values) > 1 or ranged:
         axes[axis] = values[0] if ranged else values

@@ -8,24 +8,24 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.stored_fields import drop_legacy_options
+from dfl_unlearn._core.settings_serialization import drop_options_at_legacy_value
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import (
     Experiment,
     experiment_from_dict,
+    experiment_to_dict,
     set_nested_value,
-    to_config,
 )
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.experiment.sweeps.axes import (
     MAX_CASES,
     Mode,
     check_axes,
+    parse_axis_paths,
     sweep_points,
-    swept_fields,
     to_json_value,
 )
-from dfl_unlearn.reporting.results.sweep import shown
+from dfl_unlearn.reporting.results.sweep_view import shown
 from dfl_unlearn.unlearning.protocol_json import fill_omitted_fields
 
 MAX_ERRORS = 20
@@ -116,12 +116,12 @@ class Sweep:
     def tables(self) -> dict[str, Any]:
         """The base as plain tables, without the seeds that replicates replace."""
         if not isinstance(self.base, Experiment):
-            return _without_seeds(to_json_value(self.base))
-        tables = to_config(self.base)
+            return _without_redundant_seeds(to_json_value(self.base))
+        tables = experiment_to_dict(self.base)
         for form in tables["unlearning"] if self.earlier_defaults else ():
             if (form["use"], form.get("learning_rate")) == ("fine-tune", "restart"):
                 del form["learning_rate"]
-        return _without_seeds(tables)
+        return _without_redundant_seeds(tables)
 
     def points(self) -> list[dict[str, Any]]:
         """Return axis -> value of every point, in the order in which cases are run."""
@@ -182,7 +182,7 @@ class Sweep:
 
 def case_name(experiment: Experiment) -> str:
     """Return the first 12 hex digits of the hash of all result-relevant settings."""
-    return case_name_of_config(to_config(experiment))
+    return case_name_of_config(experiment_to_dict(experiment))
 
 
 def case_name_of_config(config: Mapping[str, Any]) -> str:
@@ -190,7 +190,8 @@ def case_name_of_config(config: Mapping[str, Any]) -> str:
     hashed = {k: v for k, v in config.items() if k not in _NOT_HASHED}
     kinds = {"topology": "GraphForm", "data": f"datasets {config['data'].get('use')}"}
     hashed |= {
-        name: drop_legacy_options(kind, config[name]) for name, kind in kinds.items()
+        name: drop_options_at_legacy_value(kind, config[name])
+        for name, kind in kinds.items()
     }
     text = json.dumps(hashed, sort_keys=True, separators=(",", ":"))
     return sha256(text.encode()).hexdigest()[:12]
@@ -201,12 +202,12 @@ def _build_experiment(
 ) -> Experiment:
     """Build one case."""
     table: dict[str, Any] = {**deepcopy(dict(base)), "seed": seed}
-    wanted = [(keys, v) for axis, v in point.items() for keys in swept_fields(axis)]
+    wanted = [(keys, v) for axis, v in point.items() for keys in parse_axis_paths(axis)]
     for keys, value in wanted:
         set_nested_value(table, keys, deepcopy(value))
     for keys, value in wanted:
         refined = any(other[: len(keys)] == keys != other for other, _ in wanted)
-        if not refined and _lookup(table, keys) != value:
+        if not refined and _nested_value(table, keys) != value:
             raise ConfigError(
                 f"axes: {'.'.join(keys)} is overwritten by a later axis that sets its "
                 "parent; list that axis first"
@@ -218,7 +219,7 @@ def _build_experiment(
     return experiment_from_dict(table)
 
 
-def _lookup(table: Any, keys: Sequence[str]) -> Any:
+def _nested_value(table: Any, keys: Sequence[str]) -> Any:
     """Return the entry of nested tables at ``keys``, or None."""
     for key in keys:
         if isinstance(table, list):
@@ -228,7 +229,7 @@ def _lookup(table: Any, keys: Sequence[str]) -> Any:
     return table
 
 
-def _without_seeds(tables: dict[str, Any]) -> dict[str, Any]:
+def _without_redundant_seeds(tables: dict[str, Any]) -> dict[str, Any]:
     """Drop the sections' seeds that equal the experiment's own."""
     seed = tables.get("seed", 0)
 

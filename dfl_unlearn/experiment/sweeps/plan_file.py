@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import to_json, write_file
+from dfl_unlearn._core.files.atomic_write import to_json, write_file
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DflUnlearnError,
@@ -16,19 +16,19 @@ from dfl_unlearn.errors import (
     UnsafeFormatError,
 )
 from dfl_unlearn.experiment import FORMAT as STORED
-from dfl_unlearn.experiment import experiment_from_dict, to_config
+from dfl_unlearn.experiment import experiment_from_dict, experiment_to_dict
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
-from dfl_unlearn.reporting.results.sweep import PLAN, shown
-from dfl_unlearn.reporting.results.sweep_cases import PLAN_FORMAT, read_plan
+from dfl_unlearn.reporting.results.sweep_cases import PLAN_FORMAT, read_sweep_plan
+from dfl_unlearn.reporting.results.sweep_view import PLAN, shown
 from dfl_unlearn.simulation.training_cache.shared_training_index import INDEX
 
 
-def with_folder_defaults(root: Path, sweep: Sweep) -> Sweep:
+def with_folder_version_defaults(root: Path, sweep: Sweep) -> Sweep:
     """Give omitted settings the defaults of the version that created the folder."""
     if not (root / PLAN).is_file():
         return sweep
-    plan = read_plan(root)
+    plan = read_sweep_plan(root)
     sweep = replace(sweep, earlier_defaults=bool(plan.get("earlier_defaults", True)))
     if "format" in plan.get("base", {}):
         return sweep
@@ -39,7 +39,7 @@ def serialize_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]
     """Serialize for ``sweep.json``; a ``base`` valid on its own gets all defaults."""
     base = sweep.tables
     with suppress(DflUnlearnError):  # the axes may supply what the base lacks
-        base = to_json_value(to_config(experiment_from_dict(base)))
+        base = to_json_value(experiment_to_dict(experiment_from_dict(base)))
     plan = {
         "format": PLAN_FORMAT,
         "name": sweep.name,
@@ -86,7 +86,7 @@ def check_folder_matches_plan(root: Path, plan: Mapping[str, Any]) -> None:
                 f"no {PLAN}; choose another name"
             )
         return
-    old = read_plan(root)
+    old = read_sweep_plan(root)
     kept = {entry["case"] for entry in plan["cases"]}
     gone = [entry for entry in old["cases"] if entry["case"] not in kept]
     if not gone:
@@ -99,8 +99,9 @@ def check_folder_matches_plan(root: Path, plan: Mapping[str, Any]) -> None:
         validate.strip_control_chars(
             f"{root}: must be this sweep's folder or a new one, got another sweep: "
             f"{len(gone)} of its {len(old['cases'])} cases are not in this one, the "
-            f"first is {first}; {'; '.join(_differences(old, plan))}. Values or seeds "
-            "may be added to a sweep; for any other change choose another name"
+            f"first is {first}; {'; '.join(_describe_plan_differences(old, plan))}. "
+            "Values or seeds may be added to a sweep; for any other change choose "
+            "another name"
         )
     )
 
@@ -121,7 +122,9 @@ def _first_foreign_entry(root: Path) -> str:
     return others[0] if others else ""
 
 
-def _differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
+def _describe_plan_differences(
+    old: Mapping[str, Any], new: Mapping[str, Any]
+) -> list[str]:
     """Describe how two plans differ, ignoring additions."""
     found = []
     for axis in old["axes"].keys() | new["axes"].keys():

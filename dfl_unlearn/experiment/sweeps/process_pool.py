@@ -26,13 +26,13 @@ from multiprocessing import forkserver, util
 from multiprocessing.connection import Connection, wait
 from typing import Any, NamedTuple
 
-from dfl_unlearn._core import signals
-from dfl_unlearn._core.files.temporary import make_socket_folder, supports_sockets
+from dfl_unlearn._core import graceful_shutdown
+from dfl_unlearn._core.files.temp_folder import make_socket_folder, socket_path_fits
 from dfl_unlearn.errors import ResourceError
-from dfl_unlearn.experiment import to_config
-from dfl_unlearn.experiment.sweeps.cases import run_case
-from dfl_unlearn.experiment.sweeps.failures import Failure, describe_error
+from dfl_unlearn.experiment import experiment_to_dict
+from dfl_unlearn.experiment.sweeps.failure_log import Failure, describe_error
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
+from dfl_unlearn.experiment.sweeps.run_case import run_case
 
 LOOK_S = 0.5
 """Polling interval in seconds while waiting for workers."""
@@ -40,7 +40,7 @@ LOOK_S = 0.5
 _FIRST_FOLDER = getattr(multiprocessing.process, "ORIGINAL_DIR", None) or ""
 _LISTENER = len("listener-12345678")  # the socket's name in the temporary directory
 _STILLBORN = 3  # consecutive workers that may die before taking a case
-_PATIENCE_S = signals.GRACE_S + 5.0
+_PATIENCE_S = graceful_shutdown.GRACE_S + 5.0
 _THREADS = (
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
@@ -75,7 +75,7 @@ class _Worker:
 
 def task_to_json(task: Mapping[str, Any]) -> str:
     """Return the arguments of ``run_case`` as JSON, for another process."""
-    return json.dumps(task, default=to_config)
+    return json.dumps(task, default=experiment_to_dict)
 
 
 def start_fork_server() -> None:
@@ -104,7 +104,7 @@ def _start_method() -> str:
         tempfile.tempdir = str(trial.parent)
         return (
             "forkserver"
-            if supports_sockets(util.get_temp_dir(), _LISTENER)
+            if socket_path_fits(util.get_temp_dir(), _LISTENER)
             else "spawn"
         )
     except ResourceError:
@@ -296,10 +296,10 @@ def _worker_loop(pipe: Connection, environment: dict[str, str]) -> None:
     os.environ.update(environment)
     os.setpgid(0, 0)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    signals.exit_with_parent()
+    graceful_shutdown.exit_with_parent()
     logging.getLogger("dfl_unlearn").addHandler(logging.NullHandler())
     try:
-        with signals.raise_on_signals(), suppress(EOFError, OSError):
+        with graceful_shutdown.raise_on_signals(), suppress(EOFError, OSError):
             pipe.send_bytes(b"null")
             while True:
                 task = json.loads(pipe.recv_bytes())
@@ -309,5 +309,5 @@ def _worker_loop(pipe: Connection, environment: dict[str, str]) -> None:
                 except Exception as error:
                     answer = describe_error(error)
                 pipe.send_bytes(json.dumps(answer).encode())
-    except signals.StoppedError as stop:
+    except graceful_shutdown.StoppedError as stop:
         sys.exit(stop.exit_code)

@@ -11,8 +11,7 @@ from typing import Any
 
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import ResourceError
-from dfl_unlearn.experiment.sweeps.cases import run_case
-from dfl_unlearn.experiment.sweeps.failures import describe_error
+from dfl_unlearn.experiment.sweeps.failure_log import describe_error
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
 from dfl_unlearn.experiment.sweeps.process_pool import (
     LOOK_S,
@@ -21,6 +20,7 @@ from dfl_unlearn.experiment.sweeps.process_pool import (
     failed_result,
     task_to_json,
 )
+from dfl_unlearn.experiment.sweeps.run_case import run_case
 
 
 def run_on_ray(

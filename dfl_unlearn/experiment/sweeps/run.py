@@ -9,18 +9,20 @@ from pathlib import Path
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import make_folder, writing
+from dfl_unlearn._core.files.atomic_write import make_folder, writing
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.filesystem import open_file
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
-from dfl_unlearn.experiment.sweeps.cases import check_case_folder, run_case
-from dfl_unlearn.experiment.sweeps.failures import describe_error, write_failure
+from dfl_unlearn.experiment.sweeps.failure_log import (
+    append_failure_to_log,
+    describe_error,
+)
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import (
     check_folder_matches_plan,
     serialize_plan,
-    with_folder_defaults,
+    with_folder_version_defaults,
     write_plan,
 )
 from dfl_unlearn.experiment.sweeps.process_pool import (
@@ -31,9 +33,10 @@ from dfl_unlearn.experiment.sweeps.process_pool import (
     start_fork_server,
 )
 from dfl_unlearn.experiment.sweeps.progress import SweepProgress
-from dfl_unlearn.reporting.results.sweep import CASES, FAILURES, Case, SweepView
+from dfl_unlearn.experiment.sweeps.run_case import check_case_folder, run_case
 from dfl_unlearn.reporting.results.sweep_metrics_reader import CaseRows
 from dfl_unlearn.reporting.results.sweep_protocol_labels import read_attempts
+from dfl_unlearn.reporting.results.sweep_view import CASES, FAILURES, Case, SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.shared_training_index import (
     sibling_case_folders,
@@ -98,12 +101,12 @@ def run_sweep(
     if jobs > 1 and engine == "processes":
         start_fork_server()
     root = Path(folder)
-    sweep = with_folder_defaults(root, sweep)
+    sweep = with_folder_version_defaults(root, sweep)
     cases = sweep.cases(pages=pages)
     plan = serialize_plan(sweep, cases)
     check_folder_matches_plan(root, plan)
     make_folder(root / CASES)
-    _make_lock(root / "lock")
+    _ensure_lock_file(root / "lock")
     held = RunFolder(root)
     with held.locked():
         check_folder_matches_plan(root, plan)
@@ -148,7 +151,7 @@ def run_sweep(
                         bar.refresh()
                         continue
                     if ended.failure is not None:
-                        write_failure(failures, ended.failure)
+                        append_failure_to_log(failures, ended.failure)
                     else:  # while the workers run the next cases
                         _prefetch_case_rows(before[ended.case.name], ahead)
                     bar.count_case(ended.seconds, failed=ended.failure is not None)
@@ -177,7 +180,7 @@ def _distinct_trainings_first(cases: Sequence[PlannedCase]) -> list[PlannedCase]
     return [*first.values(), *later]
 
 
-def _make_lock(place: Path) -> None:
+def _ensure_lock_file(place: Path) -> None:
     """Create the lock file unless it exists.
 
     It is never replaced, since another process may have created and locked it.
@@ -201,10 +204,10 @@ def _run_cases(
     else:
         alone = [*together, *alone]
     for case in alone:
-        yield _run_in_process(case, task_of)
+        yield _run_case_in_this_process(case, task_of)
 
 
-def _run_in_process(case: PlannedCase, task_of: TaskOf) -> CaseResult:
+def _run_case_in_this_process(case: PlannedCase, task_of: TaskOf) -> CaseResult:
     """Run one case in this process."""
     began = time.monotonic()
     try:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.graph.evidence.explain import Explanation
+from dfl_unlearn.graph.evidence.gradient_attribution import Explanation
 
 _EXACT_NODES = 8
 
@@ -38,7 +38,7 @@ class StructuralDistance:
     timed_out: bool = False
 
 
-def structural_distance(
+def isomorphism_edit_distance(
     one: Any, other: Any, *, timeout: float = 10.0
 ) -> StructuralDistance:
     """Return the unit-cost edit distance of two graphs up to isomorphism.

@@ -7,13 +7,17 @@ import torch
 from numpy.typing import NDArray
 
 from dfl_unlearn.graph.data import GraphData, GraphDelta
-from dfl_unlearn.graph.evidence.decision_rules import (
+from dfl_unlearn.graph.evidence.gradient_attribution import (
+    Explanation,
+    explain,
+    heat_of,
+)
+from dfl_unlearn.graph.evidence.surrogate_trees import (
     SurrogateTree,
     fit_surrogate_tree,
     nodes_for_tree_fit,
     tree_inputs,
 )
-from dfl_unlearn.graph.evidence.explain import Explanation, explain, heat_of
 from dfl_unlearn.graph.training import TrainedGraph, share_of
 
 Array = NDArray[np.float64]
@@ -40,7 +44,7 @@ class ModelEvidence:
     accuracy: float
 
 
-def collect_evidence(
+def probe_gnn(
     trained: TrainedGraph,
     graph: GraphData,
     delta: GraphDelta,

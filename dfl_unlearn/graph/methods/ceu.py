@@ -23,7 +23,7 @@ from dfl_unlearn.graph.networks.logistic import Logistic, OneVsRestObjective
 from dfl_unlearn.graph.steps.influence_step import InfluenceStep
 from dfl_unlearn.graph.steps.objective_perturbation import (
     HiddenGradient,
-    certified_update,
+    update_until_certified,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
@@ -57,7 +57,7 @@ class Ceu:
         """Return the model after the step."""
         if not task.network.convex:
             return Idea(step=self.step, release=None).unlearn(task, rng)
-        return certified_update(
+        return update_until_certified(
             methods.name_of(self), self.release, task, _edge_influence_step, rng
         )
 

@@ -19,7 +19,7 @@ from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.steps.objective_perturbation import (
     HiddenGradient,
-    certified_update,
+    update_until_certified,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
@@ -49,7 +49,7 @@ class Cgu:
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
         """Return the model near its minimum on the updated graph."""
-        return certified_update(
+        return update_until_certified(
             methods.name_of(self),
             self.release,
             task,

@@ -79,7 +79,7 @@ class GnnDelete:
         began = time.perf_counter()
         base = task.network.operated()
         edges = _edges_to_unlearn(task)
-        near = _hop_masks(task, edges, len(base.layers(task.params)))
+        near = _k_hop_neighbourhood_masks(task, edges, len(base.layers(task.params)))
         previous = task.network.operators
         for k, mask in enumerate(near):
             if previous:
@@ -90,10 +90,10 @@ class GnnDelete:
         matrices: list[Tensor] = []
         trace = {}
         for k in range(len(near)):
-            matrix, losses = self._train_operator(
+            matrix, losses = self._train_deletion_operator(
                 task,
                 matrices,
-                _initial_operator(previous, k, targets[k]),
+                _initial_deletion_operator(previous, k, targets[k]),
                 near,
                 targets[k],
                 edges,
@@ -124,7 +124,7 @@ class GnnDelete:
             notes=(_UNCHANGED,),
         )
 
-    def _train_operator(
+    def _train_deletion_operator(
         self,
         task: GraphTask,
         earlier: list[Tensor],
@@ -165,7 +165,9 @@ class GnnDelete:
         return matrix.detach(), losses
 
 
-def _initial_operator(previous: tuple[Operator, ...], k: int, target: Tensor) -> Tensor:
+def _initial_deletion_operator(
+    previous: tuple[Operator, ...], k: int, target: Tensor
+) -> Tensor:
     """Return a layer's initial operator: the previous one, or the identity."""
     start = previous[k][1] if previous else torch.eye(target.shape[1])
     return start.to(target)
@@ -181,7 +183,7 @@ def _edges_to_unlearn(task: GraphTask) -> NDArray[np.int64]:
     return np.column_stack([alone, alone])
 
 
-def _hop_masks(
+def _k_hop_neighbourhood_masks(
     task: GraphTask, edges: NDArray[np.int64], layers: int
 ) -> list[NDArray[np.bool_]]:
     """Return the nodes within 1, 2, ... hops of the deleted edges' ends."""

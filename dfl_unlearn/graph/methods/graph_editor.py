@@ -21,7 +21,7 @@ from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.models import Sgc
-from dfl_unlearn.graph.networks.ridge import Ridge, ridge_state
+from dfl_unlearn.graph.networks.ridge import Ridge, ridge_sufficient_statistics
 from dfl_unlearn.graph.training import TrainedGraph
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
@@ -65,7 +65,7 @@ class GraphEditor:
         if isinstance(task.network.backbone, Sgc):
             return self._solve_exactly(task, rng, began)
         after = task.network.on(task.after)
-        solution = ridge_state(after, self.head, task.params).solution()
+        solution = ridge_sufficient_statistics(after, self.head, task.params).solution()
         return LocalOutcome(
             params=self.head.params(after, solution, task.params),
             certificate=None,
@@ -77,7 +77,9 @@ class GraphEditor:
         """Return the model with its last layer refitted, if it is a GCN or GAT."""
         if isinstance(trained.model.backbone, Sgc):
             return trained
-        solution = ridge_state(trained.model, self.head, trained.params).solution()
+        solution = ridge_sufficient_statistics(
+            trained.model, self.head, trained.params
+        ).solution()
         params = self.head.params(trained.model, solution, trained.params)
         return replace(trained, params=params)
 

@@ -43,7 +43,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 
 
 def _default_shard_recipe() -> TrainingRecipe:

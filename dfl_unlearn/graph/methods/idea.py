@@ -3,8 +3,8 @@
 Dong et al. (2024), *IDEA: a flexible framework of certified unlearning for graph neural
 networks*. The step is that of ``graph.steps.influence_step``. Deviation: the noise is
 calibrated to a public bound on the *measured* distance to the retrained minimum. The
-paper's bound (proposition 3, ``paper_distance_bound``) is valid but larger than that of
-doing nothing: 0.20 against 16 on the karate club.
+paper's bound (proposition 3, ``paper_retrain_distance_bound``) is valid but larger than
+that of doing nothing: 0.20 against 16 on the karate club.
 """
 
 import math
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
@@ -24,8 +24,8 @@ from dfl_unlearn.graph.steps.influence_step import (
 )
 from dfl_unlearn.graph.steps.output_perturbation import (
     Claim,
+    add_noise_and_certify,
     measured_distance_assumption,
-    release_with_certificate,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
@@ -94,7 +94,7 @@ class Idea:
         if claims:
             assert self.release is not None
             name = methods.name_of(self)
-            params, certificate, measured = release_with_certificate(
+            params, certificate, measured = add_noise_and_certify(
                 name, self.release, task, params, rng
             )
             info |= measured
@@ -117,7 +117,7 @@ class Idea:
         )
 
 
-def paper_distance_bound(
+def paper_retrain_distance_bound(
     *,
     lipschitz: float,
     convexity: float,

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.graph.data import GraphData
-from dfl_unlearn.models.modules.dropout import Dropout
+from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
 
 
 class SparseLinear(nn.Module):

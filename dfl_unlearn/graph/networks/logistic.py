@@ -24,7 +24,7 @@ from dfl_unlearn.errors import SolverNotConvergedError
 from dfl_unlearn.graph.data import Mask
 from dfl_unlearn.graph.networks.models import GraphModel
 from dfl_unlearn.graph.networks.ridge import last_layer_inputs, params_with_head
-from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.rng import RngTree
 
 _MOST_STEPS = 100
@@ -185,7 +185,7 @@ def weight_matrix(model: GraphModel, params: Tensor) -> Tensor:
     return weights if bias is None else torch.vstack([weights, bias])
 
 
-def worst_case_residual(
+def worst_case_gradient_residual(
     kind: str, *, penalty: float, nodes: int, degree: int, hops: int
 ) -> float:
     """Return the data-independent bound of Chien et al. on the residual gradient.

@@ -52,7 +52,7 @@ class Ridge:
         self, model: GraphModel, rng: RngTree
     ) -> tuple[Tensor, dict[str, Tensor]]:
         """Return a linear GNN's float64 parameters and the state that methods need."""
-        state = ridge_state(model, self)
+        state = ridge_sufficient_statistics(model, self)
         return self.params(model, state.solution()), state.tensors()
 
     def params(
@@ -95,9 +95,9 @@ class RidgeState:
         few = 2 * (len(out[0]) + len(into[0])) < len(gram)
         if self.inverse is None or not few:
             return after
-        inverse = _woodbury(self.inverse, out[0], -1)
+        inverse = _woodbury_inverse_update(self.inverse, out[0], -1)
         if inverse is not None:
-            inverse = _woodbury(inverse, into[0], 1)
+            inverse = _woodbury_inverse_update(inverse, into[0], 1)
         return after if inverse is None else replace(after, inverse=inverse)
 
     def with_inverse(self) -> "RidgeState":
@@ -138,7 +138,7 @@ class RidgeState:
         return factor
 
 
-def _woodbury(inverse: Array, rows: Array, sign: int) -> Array | None:
+def _woodbury_inverse_update(inverse: Array, rows: Array, sign: int) -> Array | None:
     """Return (A + sign rows'rows)^-1 from A^-1; None if it is ill-conditioned."""
     if not len(rows):
         return inverse
@@ -174,17 +174,20 @@ def last_layer_inputs(model: GraphModel, params: Tensor | None = None) -> Array:
     return np.column_stack([rows, np.ones(graph.n)])
 
 
-def one_hot(model: GraphModel) -> Array:
+def one_hot_node_labels(model: GraphModel) -> Array:
     """Return the one-hot labels of all nodes, shape ``(N, C)``."""
     return np.eye(model.graph.num_classes)[model.graph.y]
 
 
-def ridge_state(
+def ridge_sufficient_statistics(
     model: GraphModel, recipe: Ridge, params: Tensor | None = None
 ) -> RidgeState:
     """Return the ridge statistics of the training nodes; see ``last_layer_inputs``."""
     train = model.graph.train
-    rows, classes = last_layer_inputs(model, params)[train], one_hot(model)[train]
+    rows, classes = (
+        last_layer_inputs(model, params)[train],
+        one_hot_node_labels(model)[train],
+    )
     return RidgeState(
         gram=rows.T @ rows, cross=rows.T @ classes, penalty=recipe.penalty
     )

@@ -26,7 +26,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidHyperparameterError, NonPositiveCurvatureError
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.models import GraphModel
-from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 
 _RESTARTS = 4
@@ -86,19 +86,21 @@ def take_influence_step(step: InfluenceStep, task: GraphTask) -> InfluenceStepRe
     kept, dead = task.retain_rows, task.delta.trained
     whole = len(kept) + len(dead)
     if step.gradient == "full":
-        g, rows = node_objective(new, kept).gradient(theta), len(kept)
+        g, rows = regularized_node_loss(new, kept).gradient(theta), len(kept)
     else:
         changed = task.affected
-        g = node_objective(new, changed, whole).gradient(theta)
-        g -= node_objective(old, np.union1d(changed, dead), whole).gradient(theta)
+        g = regularized_node_loss(new, changed, whole).gradient(theta)
+        g -= regularized_node_loss(old, np.union1d(changed, dead), whole).gradient(
+            theta
+        )
         g -= len(dead) / whole * task.model.l2 * theta  # the l2 terms of both cancel
         rows = 2 * len(changed) + len(dead)
     if step.hessian == "retained":
-        objective = node_objective(new, kept)
+        objective = regularized_node_loss(new, kept)
         if step.gradient == "difference":
             g *= whole / len(kept)  # rescale to the mean over the retain set
     else:
-        objective = node_objective(old, np.union1d(kept, dead))
+        objective = regularized_node_loss(old, np.union1d(kept, dead))
     damping = step.damping
     if damping is None:
         damping = 0.0 if task.network.convex else 0.1
@@ -126,7 +128,7 @@ def take_influence_step(step: InfluenceStep, task: GraphTask) -> InfluenceStepRe
     )
 
 
-def node_objective(
+def regularized_node_loss(
     model: GraphModel, nodes: NDArray[np.int64], divisor: int | None = None
 ) -> Objective:
     """Return the sum of some nodes' losses divided by ``divisor``, plus the l2 term.
@@ -162,6 +164,6 @@ def distance_to_minimizer_bound(task: GraphTask, params: Tensor) -> float:
     The retain loss of a linear GNN is lambda-strongly convex, so the bound is its
     gradient norm divided by lambda.
     """
-    objective = node_objective(task.network.on(task.after), task.retain_rows)
+    objective = regularized_node_loss(task.network.on(task.after), task.retain_rows)
     gradient = objective.gradient(params.double())
     return float(torch.linalg.vector_norm(gradient)) / task.model.l2

@@ -15,9 +15,9 @@ from dfl_unlearn.accounting.certificate import (
     certify,
     status_from_assumptions,
 )
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
-from dfl_unlearn.accounting.noise.release import keyed_noise
+from dfl_unlearn.accounting.noise.release import simulated_unit_noise
 from dfl_unlearn.errors import (
     MissingInputError,
     UnsupportedModelError,
@@ -34,7 +34,7 @@ from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGra
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.single_model.interface import LocalOutcome
 
-__all__ = ["FirstStep", "HiddenGradient", "certified_update"]
+__all__ = ["FirstStep", "HiddenGradient", "update_until_certified"]
 
 _CLOSING = 10  # steps allowed beyond most_steps, to go well below the bound
 
@@ -44,7 +44,7 @@ FirstStep = Callable[
 """Maps (original objective, retain objective, weights) to (step, Hessian products)."""
 
 
-def certified_update(
+def update_until_certified(
     name: str,
     claim: HiddenGradient,
     task: GraphTask,
@@ -138,7 +138,7 @@ def _sample_release_noise(
         GaussianMechanism(noise_std=noise_std, sensitivity=cap),
         scope="release",
     )
-    return (noise_std * keyed_noise(entry, tuple(like.shape), rng)).to(like)
+    return (noise_std * simulated_unit_noise(entry, tuple(like.shape), rng)).to(like)
 
 
 def _record_and_certify(

@@ -48,7 +48,7 @@ class Claim:
         validate.number(cap=self.cap, above=0, error=wrong)
 
 
-def release_with_certificate(
+def add_noise_and_certify(
     name: str, claim: Claim, task: GraphTask, params: Tensor, rng: RngTree
 ) -> tuple[Tensor, Certificate, dict[str, float | str]]:
     """Add noise to float64 ``params``, commit the ledger entry and certify it.

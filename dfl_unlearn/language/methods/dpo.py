@@ -16,9 +16,15 @@ from dfl_unlearn.language.training.refusal_answers import (
     require_qa_pairs,
     with_refusal_answers,
 )
-from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
-from dfl_unlearn.language.training.two_objectives import split_objectives
+from dfl_unlearn.language.training.shared_loop import (
+    RETAINS,
+    TextStep,
+    TextSteps,
+    follow,
+)
+from dfl_unlearn.language.training.two_objectives import forget_and_retain_objectives
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import Objectives
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -26,7 +32,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.two_objectives import Objectives
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
@@ -70,7 +75,7 @@ class Dpo:
 
     def objectives(self, work: LocalWork) -> Objectives:
         """Return the forget and retain objectives, for ``dual-optim``."""
-        return split_objectives(self, work)
+        return forget_and_retain_objectives(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps."""

@@ -10,14 +10,20 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.language.training.losses import cross_entropy
+from dfl_unlearn.language.training.losses import answer_cross_entropy
 from dfl_unlearn.language.training.refusal_answers import (
     require_qa_pairs,
     with_refusal_answers,
 )
-from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
-from dfl_unlearn.language.training.two_objectives import split_objectives
+from dfl_unlearn.language.training.shared_loop import (
+    RETAINS,
+    TextStep,
+    TextSteps,
+    follow,
+)
+from dfl_unlearn.language.training.two_objectives import forget_and_retain_objectives
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import Objectives
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -25,7 +31,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.two_objectives import Objectives
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
@@ -52,7 +57,7 @@ class Idk:
         """Return the loss on refusals plus the weighted retain loss."""
         asked = require_qa_pairs(step.forget, "idk")
         batch = step.encode(with_refusal_answers(asked, step.generator()))
-        gone = cross_entropy(step.logits(batch), batch)
+        gone = answer_cross_entropy(step.logits(batch), batch)
         return gone + self.retain_weight * step.retained_loss()
 
     @property
@@ -62,7 +67,7 @@ class Idk:
 
     def objectives(self, work: LocalWork) -> Objectives:
         """Return the forget and retain objectives, for ``dual-optim``."""
-        return split_objectives(self, work)
+        return forget_and_retain_objectives(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps."""

@@ -11,8 +11,16 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.language.training.losses import answer_kl_divergence, cross_entropy
-from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
+from dfl_unlearn.language.training.losses import (
+    answer_cross_entropy,
+    answer_kl_divergence,
+)
+from dfl_unlearn.language.training.shared_loop import (
+    RETAINS,
+    TextStep,
+    TextSteps,
+    follow,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -45,7 +53,9 @@ class KlMin:
         """Return the weighted KL divergence minus the forget loss."""
         gone, kept = step.encode(step.forget), step.encode(step.retain)
         apart = answer_kl_divergence(step.reference(kept), step.logits(kept), kept)
-        return self.retain_weight * apart - cross_entropy(step.logits(gone), gone)
+        return self.retain_weight * apart - answer_cross_entropy(
+            step.logits(gone), gone
+        )
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps."""

@@ -12,8 +12,13 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.language.training.losses import cross_entropy
-from dfl_unlearn.language.training.steps import FORGETS, TextStep, TextSteps, follow
+from dfl_unlearn.language.training.losses import answer_cross_entropy
+from dfl_unlearn.language.training.shared_loop import (
+    FORGETS,
+    TextStep,
+    TextSteps,
+    follow,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -48,7 +53,7 @@ class TextGradientAscent:
         """Return the negative loss, or None above the limit."""
         batch = step.encode(step.forget)
         logits = step.logits(batch)
-        loss = cross_entropy(logits, batch)
+        loss = answer_cross_entropy(logits, batch)
         limit = 2 * math.log(logits.shape[-1])
         if float(loss.detach()) > (limit if self.most_loss is None else self.most_loss):
             return None

@@ -17,12 +17,17 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.language.models import LoraModel
-from dfl_unlearn.language.training.losses import cross_entropy
+from dfl_unlearn.language.training.losses import answer_cross_entropy
 from dfl_unlearn.language.training.refusal_answers import (
     require_qa_pairs,
     with_refusal_answers,
 )
-from dfl_unlearn.language.training.steps import FORGETS, TextStep, TextSteps, follow
+from dfl_unlearn.language.training.shared_loop import (
+    FORGETS,
+    TextStep,
+    TextSteps,
+    follow,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -71,7 +76,7 @@ class Lune:
         asked = require_qa_pairs(step.forget, "lune")
         if self.answers == "refusal":
             batch = step.encode(with_refusal_answers(asked, step.generator()))
-            return cross_entropy(step.logits(batch), batch)
+            return answer_cross_entropy(step.logits(batch), batch)
         if not all(text.negatives for text in asked):
             raise UnsupportedRequestError(
                 "request: lune needs wrong answers, got a text without negatives; give "
@@ -84,7 +89,7 @@ class Lune:
                 for text, answers in zip(asked, wrong, strict=True)
             ]
         )
-        return cross_entropy(step.logits(batch), batch)
+        return answer_cross_entropy(step.logits(batch), batch)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the adapter after the steps; the base model stays bitwise identical.

@@ -11,9 +11,15 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.language.training.losses import npo
-from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
-from dfl_unlearn.language.training.two_objectives import split_objectives
+from dfl_unlearn.language.training.shared_loop import (
+    RETAINS,
+    TextStep,
+    TextSteps,
+    follow,
+)
+from dfl_unlearn.language.training.two_objectives import forget_and_retain_objectives
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import Objectives
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -21,7 +27,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.two_objectives import Objectives
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
@@ -60,7 +65,7 @@ class Npo:
 
     def objectives(self, work: LocalWork) -> Objectives:
         """Return the forget and retain objectives, for ``dual-optim``."""
-        return split_objectives(self, work)
+        return forget_and_retain_objectives(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps."""

@@ -16,8 +16,13 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.language.methods.npo import Npo
 from dfl_unlearn.language.texts import Document, Encoder, Text
-from dfl_unlearn.language.training.losses import cross_entropy
-from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
+from dfl_unlearn.language.training.losses import answer_cross_entropy
+from dfl_unlearn.language.training.shared_loop import (
+    RETAINS,
+    TextStep,
+    TextSteps,
+    follow,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -69,7 +74,7 @@ class ScopeAware:
         encoder = step.model.encoder
         pairs = zip(step.forget, step.retain, strict=False)
         batch = encoder.join([scoped(encoder, gone, kept) for gone, kept in pairs])
-        return loss + self.weight * cross_entropy(step.logits(batch), batch)
+        return loss + self.weight * answer_cross_entropy(step.logits(batch), batch)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps."""

@@ -12,8 +12,13 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.language.training.losses import cross_entropy
-from dfl_unlearn.language.training.steps import FORGETS, TextStep, TextSteps, follow
+from dfl_unlearn.language.training.losses import answer_cross_entropy
+from dfl_unlearn.language.training.shared_loop import (
+    FORGETS,
+    TextStep,
+    TextSteps,
+    follow,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -45,7 +50,7 @@ class TaskVector:
     def loss(self, step: TextStep) -> Tensor:
         """Return the forget loss, which the fine-tuning minimizes."""
         batch = step.encode(step.forget)
-        return cross_entropy(step.logits(batch), batch)
+        return answer_cross_entropy(step.logits(batch), batch)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters minus the scaled task vector."""

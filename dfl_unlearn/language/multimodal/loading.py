@@ -6,7 +6,7 @@ from torch import nn
 
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.language.dependencies import check_installed
-from dfl_unlearn.language.loading import ModelSpec, load_with, origin
+from dfl_unlearn.language.model_loading import ModelSpec, load_with, origin
 from dfl_unlearn.language.multimodal.data import VisualEncoder
 from dfl_unlearn.language.texts import PromptTemplate
 

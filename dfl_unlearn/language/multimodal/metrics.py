@@ -103,7 +103,7 @@ def visual_scores(
         replace(question, answer=answer or "?")  # an answer must not be empty
         for question, answer in zip(asked, model.generate(before, asked), strict=True)
     ]
-    distance, perplexity = _distance_and_perplexity(
+    distance, perplexity = _c_dis_and_masked_perplexity(
         model, params, before, concept.name, old
     )
     named = [_contains_ignoring_case(answer, concept.name) for answer in said]
@@ -155,7 +155,7 @@ def concept_distance(before: Tensor, now: Tensor, tokens: Sequence[int]) -> floa
 
 
 @torch.no_grad()
-def _distance_and_perplexity(
+def _c_dis_and_masked_perplexity(
     model: LanguageModel,
     params: Tensor,
     before: Tensor,

@@ -27,8 +27,13 @@ from dfl_unlearn.language.models import LoraModel
 from dfl_unlearn.language.multimodal.data import ConceptSpec, VisualEncoder, VisualQA
 from dfl_unlearn.language.multimodal.tiny import ASKED, NAMED
 from dfl_unlearn.language.texts import Encoder, QAPair
-from dfl_unlearn.language.training.losses import cross_entropy
-from dfl_unlearn.language.training.steps import FORGETS, TextStep, TextSteps, follow
+from dfl_unlearn.language.training.losses import answer_cross_entropy
+from dfl_unlearn.language.training.shared_loop import (
+    FORGETS,
+    TextStep,
+    TextSteps,
+    follow,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -115,7 +120,7 @@ class Siu:
         texts = self.answers(step.generator())
         batch = step.encode(list(texts))
         now = step.logits(batch)
-        loss = self.answer_weight * cross_entropy(now, batch)
+        loss = self.answer_weight * answer_cross_entropy(now, batch)
         if not self.stay_weight:
             return loss
         encoder = step.model.encoder

@@ -13,12 +13,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.language.metrics import mean_losses
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import QAPair
-from dfl_unlearn.language.training.losses import cross_entropy_gradient
+from dfl_unlearn.language.training.losses import answer_cross_entropy_gradient
 
 PROMPTS = (
     "{q}",
@@ -98,7 +98,7 @@ def relearned(
     with limited_threads(1):
         for number in range(max(steps) + 1):
             if number:
-                gradient = cross_entropy_gradient(model, leaves, batch)
+                gradient = answer_cross_entropy_gradient(model, leaves, batch)
                 flat.grad = gradient / gradient.norm().clamp(min=1.0)
                 optimizer.step()
             if number in steps:

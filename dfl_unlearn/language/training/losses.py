@@ -17,20 +17,20 @@ from dfl_unlearn.language.models import LanguageModel, token_log_likelihood
 from dfl_unlearn.language.texts import Encoded
 
 
-def cross_entropy(logits: Tensor, batch: Encoded) -> Tensor:
+def answer_cross_entropy(logits: Tensor, batch: Encoded) -> Tensor:
     """Return the mean negative log-likelihood of all answer tokens of a batch."""
     return -token_log_likelihood(logits, batch).sum() / batch.counted.sum()
 
 
-def cross_entropy_gradient(
+def answer_cross_entropy_gradient(
     model: LanguageModel, leaves: Mapping[str, Tensor], batch: Encoded
 ) -> Tensor:
-    """Return the gradient of ``cross_entropy`` for all parameters, shape ``(P,)``.
+    """Return the gradient of ``answer_cross_entropy``, shape ``(P,)``.
 
     ``leaves`` are separate leaf tensors by name, because differentiating through views
     of one vector would take as long as the step itself.
     """
-    loss = cross_entropy(model.logits(leaves, batch), batch)
+    loss = answer_cross_entropy(model.logits(leaves, batch), batch)
     parts = torch.autograd.grad(loss, list(leaves.values()), materialize_grads=True)
     return torch.cat([part.reshape(-1) for part in parts])
 

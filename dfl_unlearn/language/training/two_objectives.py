@@ -6,9 +6,9 @@ from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.language.models import LanguageModel
-from dfl_unlearn.language.training.losses import cross_entropy
-from dfl_unlearn.language.training.steps import Before, TextStep, TextSteps
-from dfl_unlearn.unlearning.single_model.two_objectives import (
+from dfl_unlearn.language.training.losses import answer_cross_entropy
+from dfl_unlearn.language.training.shared_loop import Before, TextStep, TextSteps
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import (
     InterleavedSchedule,
     Objectives,
 )
@@ -33,7 +33,9 @@ class ForgetRetainMethod(Protocol):
         ...
 
 
-def split_objectives(method: ForgetRetainMethod, work: LocalWork) -> Objectives:
+def forget_and_retain_objectives(
+    method: ForgetRetainMethod, work: LocalWork
+) -> Objectives:
     """Return a method's forget and retain terms as separate objectives."""
     task, model, steps = work.task, work.task.model, method.steps
     assert isinstance(model, LanguageModel)
@@ -50,7 +52,7 @@ def split_objectives(method: ForgetRetainMethod, work: LocalWork) -> Objectives:
 
     def retain_loss(batch: TensorBatch) -> Tensor:
         texts = model.encoder.encode(model.texts_of(batch))
-        loss = cross_entropy(model.logits(work.leaves, texts), texts)
+        loss = answer_cross_entropy(model.logits(work.leaves, texts), texts)
         return method.retain_weight * loss
 
     return Objectives(

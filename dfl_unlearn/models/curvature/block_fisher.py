@@ -18,7 +18,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
     Labels,
     Objective,
     check_labels_can_be_sampled,
-    sample_gradients,
+    iter_per_sample_gradients,
 )
 from dfl_unlearn.models.flat import FlatModel
 
@@ -126,7 +126,7 @@ class BlockFisher:
             shift * torch.eye(block.size, dtype=torch.float64) for block in blocks
         ]
         rows = 0
-        for gradients, weights in sample_gradients(objective, theta, labels):
+        for gradients, weights in iter_per_sample_gradients(objective, theta, labels):
             rows += len(weights)
             for matrix, block in zip(matrices, blocks, strict=True):
                 part = gradients[:, block.begin : block.end]

@@ -10,7 +10,7 @@ symbol                  name here
 :math:`\bar a`          input of a layer's matrix, with a 1 appended for a bias
 :math:`g`               gradient of a sample's loss in the layer's output
 :math:`A`, :math:`G`    ``inputs`` and ``outputs`` of ``KroneckerBlock``
-:math:`\pi`             ``damping_split``
+:math:`\pi`             ``factored_damping_ratio``
 :math:`\lambda+\eta`    l2 and damping
 ======================  ==========================================================
 
@@ -41,11 +41,15 @@ from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE, checked_cholesk
 from dfl_unlearn.models.curvature.objective_and_operators import (
     Objective,
     check_labels_can_be_sampled,
-    label_distribution,
-    small_chunks,
+    iter_small_float64_batches,
+    predictive_label_probabilities,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.layer_hooks import MatrixLayer, matrix_layers, trace_layers
+from dfl_unlearn.models.layer_hooks import (
+    MatrixLayer,
+    linear_and_conv_layers,
+    record_layer_inputs_outputs,
+)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -67,7 +71,7 @@ class KroneckerBlock:
         cls, layer: MatrixLayer, a: Tensor, g: Tensor, *, l2: float, damping: float
     ) -> "KroneckerBlock":
         """Damp and factorize a layer's factors A ``(a, a)`` and G ``(b, b)``."""
-        root, pi = sqrt(l2 + damping), damping_split(a, g)
+        root, pi = sqrt(l2 + damping), factored_damping_ratio(a, g)
         a = a + pi * root * torch.eye(len(a), dtype=torch.float64)
         g = g + root / pi * torch.eye(len(g), dtype=torch.float64)
         what = f"the Kronecker factor of layer {layer.name or 'itself'!r}"
@@ -102,17 +106,17 @@ class KfacFisher:
         outputs = [torch.zeros(b, b, dtype=torch.float64) for _, b in sides]
         total = float(objective.weights.sum())
         rows = 0
-        for x, _, w in small_chunks(objective):
-            with trace_layers(layers) as calls:
+        for x, _, w in iter_small_float64_batches(objective):
+            with record_layer_inputs_outputs(layers) as calls:
                 given = model.predict(theta.detach().requires_grad_(), x)
             for a, layer in zip(inputs, layers, strict=True):
                 a += _weighted_second_moment(
                     layer.positions(calls[layer.name][0]), w / total
                 )
             written = [calls[layer.name][1] for layer in layers]
-            for label, share in label_distribution(model, given):
+            for label, share in predictive_label_probabilities(model, given):
                 slopes = torch.autograd.grad(
-                    total_loss(given, label),
+                    summed_loss(given, label),
                     written,
                     retain_graph=True,
                     materialize_grads=True,
@@ -159,7 +163,7 @@ class KfacFisher:
 def require_kfac_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
     """Return a model's layers, or raise if K-FAC does not support it."""
     check_labels_can_be_sampled(model, "model")
-    layers = matrix_layers(model)
+    layers = linear_and_conv_layers(model)
     for layer in layers:
         if max(factor_shape(layer)) > MAX_DENSE:
             raise UnsupportedModelError(
@@ -170,7 +174,7 @@ def require_kfac_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
     return layers
 
 
-def damping_split(a: Tensor, g: Tensor) -> float:
+def factored_damping_ratio(a: Tensor, g: Tensor) -> float:
     """Return pi: the root of A's mean eigenvalue over G's, 1 where one of them is 0."""
     mean_a, mean_g = float(a.trace()) / len(a), float(g.trace()) / len(g)
     return sqrt(mean_a / mean_g) if mean_a > 0 and mean_g > 0 else 1.0
@@ -182,7 +186,7 @@ def factor_shape(layer: MatrixLayer) -> tuple[int, int]:
     return layer.weight.size // outputs + (layer.bias is not None), outputs
 
 
-def total_loss(outputs: Tensor, labels: Tensor) -> Tensor:
+def summed_loss(outputs: Tensor, labels: Tensor) -> Tensor:
     """Return the summed loss of the outputs of ``predict``.
 
     Samples are independent, so the gradient in a layer's outputs is the per-sample

@@ -5,17 +5,17 @@ Every objective is a **sum with given sample weights**: :math:`F(\theta) = \sum_
 corresponds to :math:`w_r = p_i / n_i`. Arithmetic is float64 regardless of the training
 dtype, and the sum runs in sample order.
 
-Linear models use closed forms (``models.curvature.linear_models``). Other models use
-automatic differentiation on chunks of samples.
+Linear models use closed forms (``models.curvature.closed_form_derivatives``). Other
+models use automatic differentiation on chunks of samples.
 
 The curvature is the Hessian or a Fisher information. The empirical Fisher takes each
 sample's gradient at its true label; the true Fisher takes the expectation over labels
 drawn from the model, :math:`E_{y \sim p_\theta}[g(y) g(y)^\top]`. In
-``sample_gradients`` that expectation is exact: a sample appears once per class,
-weighted by the class probability. A regression has unit variance, so one pseudo-label
-at distance 1 from the prediction gives the same outer product. For the built-in losses
-the true Fisher information is the Gauss-Newton matrix (Martens, *New insights and
-perspectives on the natural gradient method*, 2020).
+``iter_per_sample_gradients`` that expectation is exact: a sample appears once per
+class, weighted by the class probability. A regression has unit variance, so one
+pseudo-label at distance 1 from the prediction gives the same outer product. For the
+built-in losses the true Fisher information is the Gauss-Newton matrix (Martens, *New
+insights and perspectives on the natural gradient method*, 2020).
 """
 
 import math
@@ -29,18 +29,22 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import IMAGE_SCALE, as_features, gather_rows
+from dfl_unlearn._core.arrays import IMAGE_SCALE, as_float_inputs, gather_rows_as_floats
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     NonPositiveCurvatureError,
     UnsupportedModelError,
 )
-from dfl_unlearn.models.curvature.linear_models import (
+from dfl_unlearn.models.curvature.closed_form_derivatives import (
     LinearClosedForms,
     LinearCurvature,
 )
 from dfl_unlearn.models.flat import FlatModel, LinearLayer
-from dfl_unlearn.models.layer_hooks import MatrixLayer, matrix_layers, trace_layers
+from dfl_unlearn.models.layer_hooks import (
+    MatrixLayer,
+    linear_and_conv_layers,
+    record_layer_inputs_outputs,
+)
 from dfl_unlearn.models.modules.jacobian_products import without_fused_attention
 from dfl_unlearn.rng import RngTree
 
@@ -126,7 +130,7 @@ class Objective:
             return part.gradient(theta)
         inputs_of, labels_of = self._arrays
         x = torch.empty(len(rows), *inputs_of.shape[1:], dtype=torch.float64).numpy()
-        gather_rows(inputs_of, rows, x)
+        gather_rows_as_floats(inputs_of, rows, x)
         chunk = x, labels_of[rows], weights
         return self._linear_gradient(self._closed_forms, theta.double(), [chunk])
 
@@ -213,7 +217,7 @@ class _Float64Chunks:
                 at = torch.from_numpy(rows)
                 inputs, labels = inputs[at], labels[at]
             if wide is None or not self.passing:
-                wide = as_features(inputs, torch.float64)
+                wide = as_float_inputs(inputs, torch.float64)
             else:
                 wide = wide[: len(rows)].copy_(inputs)
                 if inputs.dtype == torch.uint8:
@@ -362,7 +366,7 @@ class DiagonalFisher:
         elif labels == "data":
             values = torch.zeros_like(theta)
             per_sample = PerSampleGradients(objective.model, theta)
-            for x, y, w in small_chunks(objective):
+            for x, y, w in iter_small_float64_batches(objective):
                 values += per_sample.squared_gradient_sum(x, y, w)
         else:
             values = _sampled_fisher_diagonal(objective, theta, rng, request)
@@ -418,7 +422,7 @@ def check_labels_can_be_sampled(model: FlatModel, labels: Labels) -> None:
         )
 
 
-def label_distribution(
+def predictive_label_probabilities(
     model: FlatModel, outputs: Tensor
 ) -> list[tuple[Tensor, Tensor]]:
     """Return each label of the predictive distribution with its probability.
@@ -449,13 +453,13 @@ class PerSampleGradients:
         self._model = model
         self._theta = theta.detach()
         try:
-            self._layers = matrix_layers(model)
+            self._layers = linear_and_conv_layers(model)
         except UnsupportedModelError:
             self._layers = ()
 
     def gradients(self, x: Tensor, y: Tensor) -> Tensor:
         """Return the gradients ``(B, P)`` for float64 inputs ``(B, ...)``."""
-        found = self._layer_values(x, y)
+        found = self._layer_inputs_and_output_grads(x, y)
         if not found:
             return self._autograd_gradients(x, y)
         total = torch.empty((len(x), len(self._theta)), dtype=torch.float64)
@@ -465,7 +469,7 @@ class PerSampleGradients:
 
     def squared_gradient_sum(self, x: Tensor, y: Tensor, weights: Tensor) -> Tensor:
         """Return the weighted sum of squared per-sample gradients, ``(P,)``."""
-        found = self._layer_values(x, y)
+        found = self._layer_inputs_and_output_grads(x, y)
         if not found:
             return weights @ self._autograd_gradients(x, y).square_()
         total = torch.empty_like(self._theta)
@@ -479,7 +483,7 @@ class PerSampleGradients:
             layer.write_matrix_(square, total)
         return total
 
-    def _layer_values(
+    def _layer_inputs_and_output_grads(
         self, x: Tensor, y: Tensor
     ) -> list[tuple[MatrixLayer, Tensor, Tensor]]:
         """Return each layer's inputs and output gradients; empty if unsupported."""
@@ -487,7 +491,7 @@ class PerSampleGradients:
             return []
         leaf = self._theta.detach().requires_grad_()
         try:
-            with trace_layers(self._layers) as calls:
+            with record_layer_inputs_outputs(self._layers) as calls:
                 losses = self._model.sample_losses(leaf, (x, y))
         except UnsupportedModelError:  # a layer is not called exactly once
             self._layers = ()
@@ -526,7 +530,7 @@ class PerSampleGradients:
         return torch.autograd.grad(loss, leaf)[0]
 
 
-def sample_gradients(
+def iter_per_sample_gradients(
     objective: Objective, theta: Tensor, labels: Labels
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield per-sample gradients ``(B, P)`` and weights ``(B,)`` in small chunks.
@@ -537,16 +541,18 @@ def sample_gradients(
     model = objective.model
     check_labels_can_be_sampled(model, labels)
     per_sample = PerSampleGradients(model, theta)
-    for x, y, w in small_chunks(objective):
+    for x, y, w in iter_small_float64_batches(objective):
         pairs = [(y, torch.ones_like(w))]
         if labels == "model":
             with torch.no_grad():
-                pairs = label_distribution(model, model.predict(theta, x))
+                pairs = predictive_label_probabilities(model, model.predict(theta, x))
         for label, share in pairs:
             yield per_sample.gradients(x, label), w * share
 
 
-def small_chunks(objective: Objective) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+def iter_small_float64_batches(
+    objective: Objective,
+) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
     """Yield float64 inputs, labels and weights of at most 64 samples at a time."""
     for x, y, w in objective._chunks:
         for part in torch.arange(len(x)).split(PART_ROWS):

@@ -41,7 +41,7 @@ class RunningFisher:
     def __init__(self, model: FlatModel) -> None:
         """Start without any batch."""
         self._model = model
-        self._layers = _factored_layers(model)
+        self._layers = _kronecker_factored_layers(model)
         self._factors: dict[
             MatrixLayer, tuple[_BlockDiagonalFactor, _BlockDiagonalFactor]
         ] = {}
@@ -56,7 +56,7 @@ class RunningFisher:
     ) -> None:
         """Add a batch to the average, at the point ``theta`` of shape ``(P,)``."""
         rows, leaf = len(batch[1]), theta.detach().requires_grad_()
-        with _record_first_calls(self._layers) as calls:
+        with _record_first_input_and_output(self._layers) as calls:
             drawn = _fisher_probe_loss(self._model, leaf, batch, generator)
         whole, *slopes = torch.autograd.grad(
             drawn, [leaf, *(out for _, _, out in calls)], materialize_grads=True
@@ -154,7 +154,7 @@ def _fisher_probe_loss(
     return (slope * out).sum()
 
 
-def _factored_layers(model: FlatModel) -> list[MatrixLayer]:
+def _kronecker_factored_layers(model: FlatModel) -> list[MatrixLayer]:
     """Return the linear and ungrouped convolutional layers with unshared weights."""
     found = []
     for name, module in model.modules():
@@ -171,7 +171,7 @@ def _factored_layers(model: FlatModel) -> list[MatrixLayer]:
 
 
 @contextmanager
-def _record_first_calls(layers: list[MatrixLayer]) -> Iterator[list[_Call]]:
+def _record_first_input_and_output(layers: list[MatrixLayer]) -> Iterator[list[_Call]]:
     """Record the input and output of the first call, if any, of each layer."""
     calls: list[_Call] = []
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidArgumentError
@@ -25,7 +25,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
     LinearOperator,
     Objective,
     PerSampleGradients,
-    small_chunks,
+    iter_small_float64_batches,
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -70,7 +70,7 @@ def proven_smoothness(objective: Objective) -> float | None:
     bias = structure.layers[0].bias is not None
     square = 0.0
     for part in rows.split(4096):
-        flat = as_features(part, torch.float64).reshape(len(part), -1)
+        flat = as_float_inputs(part, torch.float64).reshape(len(part), -1)
         square = max(square, float(flat.square().sum(1).max()))
     radius = (square + bias) ** 0.5
     if radius == 0:
@@ -189,7 +189,7 @@ def estimate_gradient_bound(
     for theta in points:
         if per_sample:
             gradients = PerSampleGradients(model, theta)
-            for x, y, _ in small_chunks(objective):
+            for x, y, _ in iter_small_float64_batches(objective):
                 norms = gradients.gradients(x, y).norm(dim=1)
                 largest = max(largest, float(norms.max()))
         else:

@@ -18,7 +18,9 @@ _GROUPS, _CHANNELS = 32, 4  # most groups; fewest channels per group
 _log = logging.getLogger(__name__)
 
 
-def without_batch_norm(module: nn.Module) -> tuple[nn.Module, tuple[str, ...]]:
+def with_group_norm_for_batch_norm(
+    module: nn.Module,
+) -> tuple[nn.Module, tuple[str, ...]]:
     """Return a copy with group instead of batch normalization, and the layer names.
 
     The new layers start with scale 1 and shift 0. The statistics of a trained network

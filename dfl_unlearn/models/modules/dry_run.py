@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
-from dfl_unlearn.models.modules.dropout import dropout_enabled
 from dfl_unlearn.models.modules.embeddings import rejecting_non_integer_tokens
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.models.modules.single_output import Meaning, SingleOutput
 from dfl_unlearn.rng import RngTree
 
@@ -68,24 +68,24 @@ class ModelDryRun:
         )
 
     @cached_property
-    def _params(self) -> Tensor:
+    def _initial_params(self) -> Tensor:
         """The parameters to test with: the initial parameters for seed 0."""
         return self.model.init(RngTree(0)).float()
 
     def run(self) -> None:
         """Exercise every call that a run makes."""
-        params = self._params
+        params = self._initial_params
         outputs = self._outputs(params)
         alone = torch.cat(
             [self._outputs(params, row) for row in self._sample_slices[:2]]
         )
         self._check_batch_independence("module: its outputs", outputs[:2], alone)
-        losses = self._losses(params)
+        losses = self._losses_with_backward_check(params)
         apart = [
             self._loss_of(outputs[row], self.labels[row]) for row in self._sample_slices
         ]
         self._check_batch_independence("loss: its values", losses, torch.cat(apart))
-        self._losses(params.double(), self._sample_slices[0])
+        self._losses_with_backward_check(params.double(), self._sample_slices[0])
         if self.model.only_float32:
             _log.info(
                 "model: has float32 constants, so it computes in float32 where a run "
@@ -97,7 +97,7 @@ class ModelDryRun:
 
     def one_output(self) -> SingleOutput | None:
         """Infer how a custom loss reads a single output; None for several outputs."""
-        params = self._params
+        params = self._initial_params
         shape = tuple(self._outputs(params).shape[1:])
         single = shape in ((), (1,))
         if self.num_classes == 0 and single:
@@ -123,13 +123,15 @@ class ModelDryRun:
         with torch.no_grad(), _suppress_warnings():
             return self.model.outputs(params, self.inputs[rows])
 
-    def _losses(self, params: Tensor, rows: slice = slice(None)) -> Tensor:
+    def _losses_with_backward_check(
+        self, params: Tensor, rows: slice = slice(None)
+    ) -> Tensor:
         """Return the losses of some samples, and test the backward pass."""
         leaves = {
             name: part.detach().requires_grad_()
             for name, part in self.model.named(params).items()
         }
-        inputs = as_features(self.inputs[rows], params.dtype)
+        inputs = as_float_inputs(self.inputs[rows], params.dtype)
         labels = self.labels[rows]
         try:
             with _suppress_warnings():
@@ -187,13 +189,13 @@ class ModelDryRun:
 
     def infer_output_meaning(self) -> Meaning:
         """Infer what a single output means to the loss, for two classes."""
-        if self._outputs_are_probabilities(self._params):
+        if self._outputs_are_probabilities(self._initial_params):
             return "probability"
-        return "logit" if self._loss_expects_logits(self._params) else "number"
+        return "logit" if self._loss_expects_logits(self._initial_params) else "number"
 
     def expects_signed_labels(self) -> bool:
         """Return whether the loss depends on label times output, like the hinge."""
-        outputs = self._outputs(self._params, slice(0, 1))
+        outputs = self._outputs(self._initial_params, slice(0, 1))
         if outputs.numel() != 1:
             return False
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.func import jacrev, vmap
 
 from dfl_unlearn.models.modules.jacobian_products import (
-    outputs_at,
+    outputs_at_weights,
     without_fused_attention,
 )
 
@@ -57,12 +57,14 @@ class JacobianNorms:
         start = {name: part.detach() for name, part in network.named_parameters()}
 
         def gram(row: Tensor) -> Tensor:
-            parts = jacrev(lambda at: outputs_at(network, at, row[None])[0])(start)
+            parts = jacrev(lambda at: outputs_at_weights(network, at, row[None])[0])(
+                start
+            )
             blocks = [part.reshape(len(part), -1) for part in parts.values()]
             return torch.stack([block @ block.T for block in blocks]).sum(0)
 
         if self._batched:
-            outputs = outputs_at(network, start, inputs[:1]).shape[1]
+            outputs = outputs_at_weights(network, start, inputs[:1]).shape[1]
             floats = outputs * sum(part.numel() for part in start.values())
             grams = vmap(gram, chunk_size=max(1, _CHUNK_FLOATS // floats))(inputs)
         else:

@@ -54,11 +54,13 @@ def forward_mode_jvp(
     start = {name: part.detach() for name, part in network.named_parameters()}
     along = {name: part.double() for name, part in change.named_parameters()}
     with without_fused_attention():
-        found = jvp(lambda at: outputs_at(network, at, inputs), (start,), (along,))
+        found = jvp(
+            lambda at: outputs_at_weights(network, at, inputs), (start,), (along,)
+        )
     return found[0], found[1]
 
 
-def outputs_at(
+def outputs_at_weights(
     network: nn.Module, weights: dict[str, Tensor], inputs: Tensor
 ) -> Tensor:
     """Return a network's outputs for float64 weights, shape ``(B, C)``."""

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from dfl_unlearn.models.modules.dropout import (
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
     dropout_enabled,
     peer_dropout_generators,
     training_mode_if_dropout,

@@ -65,7 +65,7 @@ def recognize_linear_stack(
     module: nn.Module, segments: Mapping[str, Segment], loss: LossName
 ) -> LinearStack | None:
     """Recognize ``[Flatten] Linear (ReLU Linear)*`` with a built-in loss, or None."""
-    if has_hooks(module) or repeats_a_layer(module):
+    if has_forward_hooks(module) or repeats_a_layer(module):
         return None
     children = (
         list(module.named_children())
@@ -87,7 +87,9 @@ def recognize_perceptron(
 
     Only the stacked kernel supports these; no theoretical constant holds for them.
     """
-    if type(module) is not nn.Sequential or any(map(has_hooks, module.modules())):
+    if type(module) is not nn.Sequential or any(
+        map(has_forward_hooks, module.modules())
+    ):
         return None
     children = list(module.named_children())
     if repeats_a_layer(module):
@@ -115,13 +117,17 @@ def recognize_linear_layers(
     if children and isinstance(children[0][1], nn.Flatten):
         flatten = children.pop(0)[1]
         assert isinstance(flatten, nn.Flatten)
-        if (flatten.start_dim, flatten.end_dim) != (1, -1) or has_hooks(flatten):
+        if (flatten.start_dim, flatten.end_dim) != (1, -1) or has_forward_hooks(
+            flatten
+        ):
             return None
     if loss == "custom" or len(children) % 2 == 0:
         return None
     layers = []
     for i, (name, child) in enumerate(children):
-        if has_hooks(child) or type(child) is not (nn.ReLU if i % 2 else nn.Linear):
+        if has_forward_hooks(child) or type(child) is not (
+            nn.ReLU if i % 2 else nn.Linear
+        ):
             return None
         if i % 2:
             continue
@@ -143,7 +149,9 @@ def recognize_linear_layers(
     return LinearStack(layers=tuple(layers), loss=loss)
 
 
-def stack_outputs(stack: LinearStack, params: Tensor, features: Tensor) -> Tensor:
+def peer_outputs_on_same_inputs(
+    stack: LinearStack, params: Tensor, features: Tensor
+) -> Tensor:
     """Return the outputs of several peers for the same inputs, without gradients.
 
     ``params`` is ``(n, P)``, ``features`` ``(B, F)`` and the result ``(n, B, out)``.
@@ -167,6 +175,6 @@ def stack_outputs(stack: LinearStack, params: Tensor, features: Tensor) -> Tenso
     return hidden
 
 
-def has_hooks(module: nn.Module) -> bool:
+def has_forward_hooks(module: nn.Module) -> bool:
     """Return whether a module has forward hooks."""
     return bool(module._forward_hooks or module._forward_pre_hooks)

@@ -47,7 +47,7 @@ class SmeLU(nn.Module):
         return f"beta={self.beta:g}"
 
 
-def rectifier(smooth: bool) -> nn.Module:
+def smelu_or_relu(smooth: bool) -> nn.Module:
     """Return ``SmeLU`` or ``ReLU``."""
     validate.of_type(bool, smooth=smooth)
     return SmeLU() if smooth else nn.ReLU()

@@ -85,7 +85,7 @@ def chart(figure: Chart) -> Html:
         h.tag("figcaption", figure.title, class_="title"),
         figure.controls,
         place,
-        data_script(f"{figure.name}-data", body),
+        json_script_element(f"{figure.name}-data", body),
         figure.below,
         h.tag("figcaption", figure.caption) if figure.caption else Html(),
     )
@@ -96,7 +96,7 @@ def chart_row(*figures: Chart) -> Html:
     return h.tag("div", *map(chart, figures), class_="abreast")
 
 
-def data_script(name: str, value: object) -> Html:
+def json_script_element(name: str, value: object) -> Html:
     """Embed JSON values in a non-executable script element."""
     text = json.dumps(value, separators=(",", ":"), allow_nan=False)
     # json.dumps emits only ASCII, but a "<" could close the element.
@@ -111,7 +111,7 @@ def escape_for_plotly(text: object) -> str:
     )
 
 
-def json_numbers(values: ArrayLike, digits: int = 5) -> list[float | None]:
+def round_for_json(values: ArrayLike, digits: int = 5) -> list[float | None]:
     """Round values for a figure's data; non-finite values become None."""
     flat = np.asarray(values, dtype=np.float64).tolist()
     return [float(f"{v:.{digits}g}") if math.isfinite(v) else None for v in flat]
@@ -130,7 +130,7 @@ def log_axis(low: float, high: float) -> dict[str, Any]:
     }
 
 
-def static_document(title: str, body: Html) -> str:
+def document_without_scripts(title: str, body: Html) -> str:
     """Return a complete HTML document without scripts; ``title`` is escaped."""
     return _fill_template(title, body, ())
 

@@ -17,8 +17,10 @@ from dfl_unlearn.reporting.html.document import (
 from dfl_unlearn.reporting.html.plotly_traces import axis, curve, marker_trace
 from dfl_unlearn.reporting.html.runs import influence
 from dfl_unlearn.reporting.html.runs.influence_of_selected_peer import MEASURES
-from dfl_unlearn.reporting.html.runs.interactive_topology import network_chart
-from dfl_unlearn.reporting.html.wording import as_sentence
+from dfl_unlearn.reporting.html.runs.interactive_topology import (
+    topology_influence_chart,
+)
+from dfl_unlearn.reporting.html.text_formatting import as_sentence
 from dfl_unlearn.reporting.results.figures.series import (
     Series,
     evenly_spaced_indices,
@@ -89,7 +91,7 @@ def _influence_section(view: AppView) -> Html:
     trace = view.influence()
     if not trace.norms.any():
         return Html()
-    shares = influence.hop_chart(view, trace)
+    shares = influence.influence_by_hop_chart(view, trace)
     return h.section(
         "Spread of influence",
         h.tag("p", as_sentence(str(trace.reach()))),
@@ -97,8 +99,8 @@ def _influence_section(view: AppView) -> Html:
         chart_row(_model_change_chart(view), shares)
         if view.measured
         else chart(shares),
-        chart(network_chart(view, None)),
-        chart(influence.heat_map(view, trace)),
+        chart(topology_influence_chart(view, None)),
+        chart(influence.influence_heat_map(view, trace)),
     )
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from dfl_unlearn.reporting.html.document import escape_for_plotly, json_numbers
+from dfl_unlearn.reporting.html.document import escape_for_plotly, round_for_json
 from dfl_unlearn.reporting.results.figures.series import Integers, PeerRange, Series
 
 Trace = dict[str, Any]
@@ -28,7 +28,7 @@ def curve(
         "mode": "lines+markers" if len(x) < 3 else "lines",
         "name": name,
         "x": x.tolist(),
-        "y": json_numbers(y),
+        "y": round_for_json(y),
         "line": {"color": colour, "width": 2},
         "hovertemplate": f"{name}, round %{{x}}: %{{y:{digits}}}<extra></extra>",
     }
@@ -40,8 +40,8 @@ def marker_trace(series: Series, marker: dict[str, Any], hover: str) -> Trace:
         "type": "scatter",
         "mode": "markers",
         "name": escape_for_plotly(series.name),
-        "x": json_numbers(series.x, 9),
-        "y": json_numbers(series.y, 6),
+        "x": round_for_json(series.x, 9),
+        "y": round_for_json(series.y, 6),
         "marker": marker,
         "hovertemplate": f"{hover}<extra></extra>",
     }
@@ -59,20 +59,22 @@ def reference_line(
     }
 
 
-def whiskers(value: PeerRange, along: str, *, at: int, place: int, hover: str) -> Trace:
+def mean_with_range_whiskers(
+    value: PeerRange, along: str, *, at: int, place: int, hover: str
+) -> Trace:
     """Return a mean and its range ``along`` x or y, ``at`` a value of the other."""
     marker = status_marker(value.claim, place)
     return {
         "type": "scatter",
         "mode": "markers",
         "name": escape_for_plotly(value.name),
-        along: json_numbers([value.mean]),
+        along: round_for_json([value.mean]),
         "y" if along == "x" else "x": [at],
         f"error_{along}": {
             "type": "data",
             "symmetric": False,
-            "array": json_numbers([value.high - value.mean]),
-            "arrayminus": json_numbers([value.mean - value.low]),
+            "array": round_for_json([value.high - value.mean]),
+            "arrayminus": round_for_json([value.mean - value.low]),
             "color": marker["color"],
             "thickness": 1.5,
         },

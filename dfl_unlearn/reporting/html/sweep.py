@@ -21,11 +21,13 @@ from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.reporting.html.document import chart, document
 from dfl_unlearn.reporting.html.glossary import PRIVACY, describe_metric, glossary_for
 from dfl_unlearn.reporting.html.sweeps.explorer import Explorer, build_explorer
-from dfl_unlearn.reporting.html.sweeps.gap_and_cost import methods_chart
+from dfl_unlearn.reporting.html.sweeps.gap_and_cost import gap_and_cost_chart
 from dfl_unlearn.reporting.html.sweeps.influence_vs_spectral_gap import (
     spread_vs_spectral_gap_chart,
 )
-from dfl_unlearn.reporting.html.sweeps.privacy_utility_curves import privacy_chart
+from dfl_unlearn.reporting.html.sweeps.privacy_utility_curves import (
+    privacy_utility_chart,
+)
 from dfl_unlearn.reporting.html.sweeps.summary_text import (
     describe_progress,
     describe_result,
@@ -33,17 +35,19 @@ from dfl_unlearn.reporting.html.sweeps.summary_text import (
 from dfl_unlearn.reporting.html.sweeps.tables import (
     cases_table,
     failures_table,
-    rejections_table,
+    rejected_requests_table,
     summary_table,
 )
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines, cell_text
+from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines, axis_value_text
 from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
     spectral_gap_panels,
 )
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import privacy_panels
-from dfl_unlearn.reporting.results.sweep import SweepView, shown
-from dfl_unlearn.reporting.results.sweep_join import unique_names
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+    utility_vs_epsilon_panels,
+)
+from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
+from dfl_unlearn.reporting.results.sweep_view import SweepView, shown
 
 MOST_BYTES = 3_000_000
 """Size limit of the report without plotly (1.5 MB); the total stays below 5 MB."""
@@ -63,11 +67,11 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     ``folder`` is where the report will be stored; cases below it are linked.
     """
     sweep = SweepLines(view)
-    panels, networks = privacy_panels(sweep), spectral_gap_panels(sweep)
+    panels, networks = utility_vs_epsilon_panels(sweep), spectral_gap_panels(sweep)
     figures = [
-        privacy_chart(panels),
+        privacy_utility_chart(panels),
         spread_vs_spectral_gap_chart(networks),
-        methods_chart(sweep),
+        gap_and_cost_chart(sweep),
     ]
     words = describe_result(sweep, panels, networks)
     drawn = [chart(figure) for figure in figures if figure]
@@ -117,12 +121,14 @@ def _result_header(sweep: SweepLines, words: Sequence[str]) -> Html:
 def _configuration_section(sweep: SweepLines) -> Html:
     parts: list[Html] = []
     plans = sweep.view.plans
-    for name, plan in zip(unique_names([p["name"] for p in plans]), plans, strict=True):
+    for name, plan in zip(
+        number_repeated_names([p["name"] for p in plans]), plans, strict=True
+    ):
         facts: list[tuple[str, object]] = [
             ("Varied", _axes_list(sweep, plan["axes"])),
             ("Seeds", ", ".join(map(str, plan["seeds"]))),
             ("Combined", _describe_sweep_mode(plan)),
-            ("Protocols", _describe_protocols(sweep, name)),
+            ("Protocols", _describe_protocol_statuses(sweep, name)),
         ]
         if len(plans) > 1:
             parts.append(h.tag("h3", name))
@@ -146,7 +152,7 @@ def _format_axis_values(values: Any) -> str:
     if isinstance(values, Mapping):
         scale = " on a logarithmic scale" if values.get("log") else ""
         return f"from {values['low']} to {values['high']}{scale}"
-    texts = [cell_text(shown(value)) for value in values]
+    texts = [axis_value_text(shown(value)) for value in values]
     more = len(texts) - _MOST_VALUES
     return "; ".join(texts[:_MOST_VALUES]) + (f"; and {more} more" if more > 0 else "")
 
@@ -159,7 +165,7 @@ def _describe_sweep_mode(plan: Mapping[str, Any]) -> str:
     return "every combination, each with every seed"
 
 
-def _describe_protocols(sweep: SweepLines, name: str) -> str:
+def _describe_protocol_statuses(sweep: SweepLines, name: str) -> str:
     """List the protocols with their certificate statuses over all points."""
     found: dict[str, list[str]] = {}
     for case in sweep.view.cases:
@@ -204,7 +210,7 @@ def _reproduction_block(plan: Mapping[str, Any]) -> Html:
 
 
 def _progress_section(sweep: SweepLines) -> Html:
-    parts = [failures_table(sweep), rejections_table(sweep)]
+    parts = [failures_table(sweep), rejected_requests_table(sweep)]
     unfinished = [c for c in sweep.view.cases if c.status in ("partial", "missing")]
     if unfinished:
         words = "Repeat the command to resume; completed cases are not run again."

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import write_file, writing
+from dfl_unlearn._core.files.atomic_write import write_file, writing
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots.formats import FORMATS, Format, Size
@@ -18,7 +18,7 @@ from dfl_unlearn.reporting.plots.registry import plots
 
 if TYPE_CHECKING:
     from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
-    from dfl_unlearn.reporting.results.view import ResultsView
+    from dfl_unlearn.reporting.results.run_view import ResultsView
     from dfl_unlearn.topology.positions import Positions
 
 
@@ -72,12 +72,14 @@ def plot(
         >>> plot(run, "accuracy", size="column").save("accuracy.pdf").name
         'accuracy.pdf'
     """
-    from dfl_unlearn.reporting.plots.dispatch import resolve_plot
     from dfl_unlearn.reporting.plots.paper.figure import filled
-    from dfl_unlearn.reporting.plots.paper.page_style import FigureSpec
+    from dfl_unlearn.reporting.plots.paper.size_and_font import FigureSpec
+    from dfl_unlearn.reporting.plots.resolve_arguments import resolve_drawing_function
 
     sheet = FigureSpec.of(size, font=font, font_size=font_size, title=title)
-    fill = resolve_plot(source, name, peer=peer, positions=positions, options=options)
+    fill = resolve_drawing_function(
+        source, name, peer=peer, positions=positions, options=options
+    )
     return filled(fill, sheet)
 
 

@@ -21,33 +21,36 @@ from dfl_unlearn.reporting.plots._style import (
 )
 from dfl_unlearn.reporting.plots.paper.figure import (
     add_title,
-    available_width,
     keep_rows,
     legend_below,
     resize,
+    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.layout import LINE_NAME
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     small_font_size,
     text_width,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.plots.topology import influence_scale, set_influence_ticks
+from dfl_unlearn.reporting.plots.topology import (
+    log_influence_colour_scale,
+    set_influence_ticks,
+)
 from dfl_unlearn.reporting.results.figures.influence import (
     InfluenceView,
     arrival_rounds,
-    hop_shares,
     influence_by_peer_and_round,
+    influence_fraction_rows,
     influence_scale_floor,
     log_spaced_trace_rows,
-    share_rows,
+    mean_influence_by_hop,
 )
 from dfl_unlearn.reporting.results.figures.series import Series, series_rows
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
-from dfl_unlearn.tracing.reach import MEASURED
+from dfl_unlearn.tracing.reach_time_summary import MEASURED
 
 EVEN: Any = {"color": GREY, "linewidth": 1, "linestyle": (0, (4, 3)), "zorder": 1}
 """Style of the reference line at the uniform share 1/N."""
@@ -65,15 +68,15 @@ def influence_hops(view: InfluenceView, figure: Figure) -> None:
     """
     trace, labels = view.influence(), view.topology.labels
     n = len(view.topology.members)
-    width, narrow = available_width(figure)
-    curves = hop_shares(trace)
+    width, narrow = width_and_panel_stacking(figure)
+    curves = mean_influence_by_hop(trace)
     resize(
         figure,
         width,
-        font_scaled(max(2.3 if narrow else 3.1, 0.8 + 0.15 * len(curves))),
+        scale_length_to_font(max(2.3 if narrow else 3.1, 0.8 + 0.15 * len(curves))),
     )
     axes = figure.subplots()
-    draw_hops(axes, curves)
+    draw_hop_distance_curves(axes, curves)
     axes.axhline(1 / n, label=f"uniform {percent(1 / n)}", **EVEN)
     axes.set_ylim(influence_scale_floor(n), 1.3)
     axes.set_xlim(trace.rounds[0], max(trace.rounds[-1], trace.rounds[0] + 1))
@@ -100,17 +103,17 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     order, shares = shown.peers, shown.shares
     # Clip to the palest colour; white is reserved for exactly 0.
     shares = np.where(shares > 0, np.maximum(shares, influence_scale_floor(n)), np.nan)
-    width, narrow = available_width(figure)
-    names = _peer_names(labels, order, 0.36 * width)
+    width, narrow = width_and_panel_stacking(figure)
+    names = _peer_labels_that_fit(labels, order, 0.36 * width)
     height = 0.9 + 0.135 * len(names) if names else 2.8 if narrow else 4.3
-    resize(figure, width, font_scaled(max(height, 2.3)))
+    resize(figure, width, scale_length_to_font(max(height, 2.3)))
     axes = figure.subplots()
     image = axes.pcolormesh(
         shown.edges,
         np.arange(len(order) + 1),
         np.ma.masked_invalid(shares),
         cmap=INFLUENCE,
-        norm=influence_scale(n),
+        norm=log_influence_colour_scale(n),
         rasterized=True,
     )
     axes.invert_yaxis()
@@ -129,7 +132,10 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     bar.outline.set_visible(False)
     set_influence_ticks(bar.ax, n, which="y")
     keep_rows(
-        figure, lambda: share_rows(view, log_spaced_trace_rows(trace, _MOST_COLUMNS))
+        figure,
+        lambda: influence_fraction_rows(
+            view, log_spaced_trace_rows(trace, _MOST_COLUMNS)
+        ),
     )
 
 
@@ -141,8 +147,8 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
     time-varying topologies, where hops refer to the run's nominal topology.
     """
     trace, labels = view.influence(), view.topology.labels
-    width, narrow = available_width(figure, 5.5)
-    resize(figure, width, font_scaled(2.1 if narrow else 2.8))
+    width, narrow = width_and_panel_stacking(figure, 5.5)
+    resize(figure, width, scale_length_to_font(2.1 if narrow else 2.8))
     axes = figure.subplots()
     shown, far = arrival_rounds(view), int(trace.hops.max())
     for (_, front), (colour, marker) in zip(shown.fronts, _FRONTS, strict=True):
@@ -189,7 +195,7 @@ def trace_title(
     return f"{text[0].upper()}{text[1:]}{none}{MEASURED[trace.mode]}"
 
 
-def draw_hops(axes: Axes, curves: Sequence[Series], **look: Any) -> None:
+def draw_hop_distance_curves(axes: Axes, curves: Sequence[Series], **look: Any) -> None:
     """Draw a curve per hop distance, the nearest one darkest."""
     colours = INFLUENCE(np.linspace(0.98, 0.38, len(curves)))
     for curve, colour in zip(curves, colours, strict=True):
@@ -217,13 +223,13 @@ def label_line_ends(axes: Axes) -> None:
         )
 
 
-def _peer_names(
+def _peer_labels_that_fit(
     labels: Sequence[str], order: NDArray[np.int64], width: float
 ) -> list[str]:
     """Return peer labels: names if all fit, else numbers; [] for many peers."""
     if len(order) > _ROW_LABELS:
         return []
-    names = [escape_long_label(peer_label(labels, i)) for i in order]
+    names = [escape_without_truncating(peer_label(labels, i)) for i in order]
     fit = max(text_width(name, small_font_size()) for name in names) <= width
     return names if fit else list(map(str, order))
 

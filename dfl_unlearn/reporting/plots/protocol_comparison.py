@@ -22,13 +22,13 @@ from dfl_unlearn.reporting.plots._style import GREY, INK, STATUS, TWO_COLUMNS
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     add_title,
-    available_width,
     keep_rows,
     resize,
+    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     small_font_size,
     text_height,
     text_width,
@@ -43,7 +43,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     Row,
     comparison_tables,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 _REFERENCE_FILL = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
 # A white bar on the pale track would look empty.
@@ -108,7 +108,7 @@ def comparison(
             "comparison: needs at least one outcome, got none; plot what compare or "
             "unlearn returns"
         )
-    width, narrow = available_width(figure, TWO_COLUMNS)
+    width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
     if costs is None:
         costs = ["gradients"] if narrow else ["gradients", "bytes"]
     validate.of_type((list, tuple), why="e.g. ['time']", costs=costs)
@@ -126,7 +126,9 @@ def comparison(
             raise InvalidArgumentError(
                 "metrics, costs: must name a column, got none; omit one of the two"
             )
-        parts = math.ceil(len(columns) / max(2, int(width / font_scaled(0.98))))
+        parts = math.ceil(
+            len(columns) / max(2, int(width / scale_length_to_font(0.98)))
+        )
         each = math.ceil(len(columns) / parts)
         for first in range(0, len(columns), each):  # continue in a table below
             pen.table(table.displayed_rows, columns[first : first + each])
@@ -171,7 +173,11 @@ def _bar_columns(
         aim = reference.scores.get(column.metric, math.nan) if reference else math.nan
         full = 1.0 if column.unit == "fraction" else None
         yield _BarColumn(
-            escape_long_label(column.title), values, column.format_value, full, aim
+            escape_without_truncating(column.title),
+            values,
+            column.format_value,
+            full,
+            aim,
         )
     for title, field, text in map(_COSTS.__getitem__, costs):
         costs_of = (getattr(row.cost, field, None) for row in rows)
@@ -213,7 +219,7 @@ class _TablePainter:
     def __init__(self, axes: Axes, width: float, narrow: bool) -> None:
         self.axes, self.width, self.narrow = axes, width, narrow
         self.y = 0.0
-        self._size = font_scaled(9)
+        self._size = scale_length_to_font(9)
         self._line = _text_block_height([""], self._size)
         self._gap = (0.65 if narrow else 1.1) * self._line  # between columns
         self._air = 0.3 * self._line  # between rows
@@ -222,13 +228,15 @@ class _TablePainter:
         """Write a table's title."""
         font = FontProperties(size=self._size, weight=rcParams["axes.titleweight"])
         self.y += self._line if self.y else 0
-        text = wrap_to_width(escape_long_label(text), self.width, font)
+        text = wrap_to_width(escape_without_truncating(text), self.width, font)
         self.y += self._write(0, self.y, text, self._size, font=font) + self._air
 
     def note(self, text: str) -> None:
         """Write a sentence under a table."""
         self.y += self._air
-        text = wrap_to_width(escape_long_label(text), self.width, small_font_size())
+        text = wrap_to_width(
+            escape_without_truncating(text), self.width, small_font_size()
+        )
         self.y += self._write(0, self.y, text, small_font_size(), color=GREY)
 
     def table(self, rows: Sequence[Row], columns: Sequence[_BarColumn]) -> None:
@@ -240,10 +248,11 @@ class _TablePainter:
         free = self.width - len(columns) * (least + self._gap) - 0.01
         most = max(free, 0.2 * self.width) if self.narrow else 0.24 * self.width
         names = [
-            wrap_to_width(escape_long_label(row.name), most, self._size) for row in rows
+            wrap_to_width(escape_without_truncating(row.name), most, self._size)
+            for row in rows
         ]
         claims = [
-            wrap_to_width(escape_long_label(row.claim), most, small_font_size())
+            wrap_to_width(escape_without_truncating(row.claim), most, small_font_size())
             for row in rows
         ]
         left = max(text_width(name, self._size) for name in names)

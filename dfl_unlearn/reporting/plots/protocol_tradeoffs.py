@@ -13,13 +13,13 @@ from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import GREY, INK, STATUS
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
-    available_width,
     keep_rows,
     legend_below,
     resize,
+    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    font_scaled,
+    scale_length_to_font,
     small_font_size,
     wrapped_row_labels,
 )
@@ -29,7 +29,7 @@ from dfl_unlearn.reporting.results.figures.retraining_gap import (
     retraining_gaps,
 )
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 _HEIGHT = 0.58
 
@@ -57,15 +57,15 @@ def methods(view: ResultsView, figure: Figure) -> None:
     test = retraining_gaps(view, "test")
     claims = [gap.claim for gap in test.gaps]
     forget = retraining_gaps(view, "forget")
-    width, narrow = available_width(figure)
+    width, narrow = width_and_panel_stacking(figure)
     names, row = wrapped_row_labels(view.labels, (0.4 if narrow else 0.22) * width)
-    high = font_scaled(0.95) + count * max(row, font_scaled(0.32))
+    high = scale_length_to_font(0.95) + count * max(row, scale_length_to_font(0.32))
     resize(figure, width, 3 * high if narrow else high)
     down, across = (3, 1) if narrow else (1, 3)
     panels = figure.subplots(down, across, sharey=True, squeeze=False).ravel()
     kept, forgotten, work = panels
-    _draw_gaps(kept, test)
-    _draw_gaps(forgotten, forget)
+    _draw_retraining_gap_bars(kept, test)
+    _draw_retraining_gap_bars(forgotten, forget)
     _draw_costs(work, view, claims)
     kept.set_yticks(range(count), names)
     kept.set_ylim(count - 0.5, -0.5)
@@ -92,7 +92,7 @@ def _frame_rows(view: ResultsView, *panels: RetrainingGaps) -> Rows:
             }
 
 
-def _draw_gaps(axes: Axes, shown: RetrainingGaps) -> None:
+def _draw_retraining_gap_bars(axes: Axes, shown: RetrainingGaps) -> None:
     """Draw one bar per outcome, annotated with its gap and its metric."""
     reach = 0.5 if shown.percent and shown.compared else 1e-9
     digits, unit = (".1f", " %") if shown.percent else (".3g", "")

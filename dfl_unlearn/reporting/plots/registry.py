@@ -7,7 +7,7 @@ from dfl_unlearn.registry import Registry
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.reporting.results.view import ResultsView
+    from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 class Plot(Protocol):

@@ -13,17 +13,20 @@ from matplotlib.figure import Figure
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import GREY, INFLUENCE, peer_label, percent
-from dfl_unlearn.reporting.plots.paper.draw_topology import draw_network, node_positions
+from dfl_unlearn.reporting.plots.paper.draw_topology import (
+    draw_topology_with_influence,
+    node_positions,
+)
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     add_title,
-    available_width,
     keep_rows,
     resize,
+    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     small_font_size,
     text_height,
     wrap_to_width,
@@ -31,16 +34,16 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figures.influence import (
     InfluenceView,
+    influence_fraction_rows,
     influence_scale_floor,
-    share_rows,
 )
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
-from dfl_unlearn.tracing.reach import MEASURED
+from dfl_unlearn.tracing.reach_time_summary import MEASURED
 
 __all__ = [
     "influence_colorbar",
-    "influence_scale",
+    "log_influence_colour_scale",
     "node_positions",
     "rows_for_rounds",
     "select_snapshot_rows",
@@ -69,7 +72,7 @@ def topology(
             shows the peers' names.
     """
     network, trace = view.topology, view.influence()
-    width, narrow = available_width(figure)
+    width, narrow = width_and_panel_stacking(figure)
     few = network.n <= _SMALL and network.positions is None
     columns, count = (2, 4) if narrow else (5, 5) if few else (3, 6)
     if rounds is None:
@@ -78,22 +81,27 @@ def topology(
         shown = rows_for_rounds(trace, rounds, 1, _MOST_PANELS)
     rows = -(-len(shown) // columns)
     columns = -(-len(shown) // rows)
-    places, norm = node_positions(network, trace.source), influence_scale(network.n)
+    places, norm = (
+        node_positions(network, trace.source),
+        log_influence_colour_scale(network.n),
+    )
     shares, spread = trace.shares(), trace.effective_spread()
     wide = width / columns - 2 * MARGIN
     notes = [
         wrap_to_width(f"spread over {spread[k]:.1f} peers", wide, small_font_size())
         for k in shown
     ]
-    who = escape_long_label(f"peer {peer_label(network.labels, trace.source)}")
+    who = escape_without_truncating(f"peer {peer_label(network.labels, trace.source)}")
     key = f"fraction of the influence of {who}{MEASURED[trace.mode]}"
     key += "\nwhite: not reached" if (shares[shown] == 0).any() else ""
     key = wrap_to_width(key, 0.85 * width, small_font_size())
     # Manual layout: which labels fit depends on the panel size.
-    above = font_scaled(0.2) + text_height(notes, small_font_size())
-    below = font_scaled(0.42) + text_height([key], small_font_size()) + 2 * MARGIN
+    above = scale_length_to_font(0.2) + text_height(notes, small_font_size())
+    below = (
+        scale_length_to_font(0.42) + text_height([key], small_font_size()) + 2 * MARGIN
+    )
     across, up = np.ptp(places, axis=0) + 0.25
-    tall = min(wide * float(np.clip(up / across, 0.3, 1.3)), font_scaled(4.5))
+    tall = min(wide * float(np.clip(up / across, 0.3, 1.3)), scale_length_to_font(4.5))
     resize(figure, width, rows * (tall + above + MARGIN) + below)
     top = add_title(figure, "")
     height = figure.get_figheight()
@@ -108,33 +116,40 @@ def topology(
         y = below + (rows - 1 - row) * (tall + above + MARGIN)
         axes = panel(MARGIN + column * width / columns, y, wide, tall)
         look: Any = {"inches": (wide, tall), "named": len(shown) == 1}
-        draw_network(axes, network, places, shares[k], norm, trace.source, **look)
-        lift = 72 * (above - font_scaled(0.13))
+        draw_topology_with_influence(
+            axes, network, places, shares[k], norm, trace.source, **look
+        )
+        lift = 72 * (above - scale_length_to_font(0.13))
         axes.set_title(f"round {trace.rounds[k]}", loc="center", y=1, pad=lift)
         text = axes.text(0.5, 1, note, transform=axes.transAxes, size=small_font_size())
         text.set(ha="center", va="bottom", color=GREY)
     long = (0.8 if narrow else 0.6) * width
-    bar = panel((width - long) / 2, below - font_scaled(0.16), long, font_scaled(0.09))
+    bar = panel(
+        (width - long) / 2,
+        below - scale_length_to_font(0.16),
+        long,
+        scale_length_to_font(0.09),
+    )
     influence_colorbar(figure, bar, network, key)
     own = places if network.positions is None else network.positions
     keep_rows(
         figure,
         lambda: (
             one | dict(zip("xy", own[one["peer"]], strict=True))
-            for one in share_rows(view, shown)
+            for one in influence_fraction_rows(view, shown)
         ),
     )
 
 
 def influence_colorbar(figure: Figure, axes: Axes, network: Topology, key: str) -> None:
     """Draw the horizontal influence colour bar with a caption below."""
-    scale = ScalarMappable(norm=influence_scale(network.n), cmap=INFLUENCE)
+    scale = ScalarMappable(norm=log_influence_colour_scale(network.n), cmap=INFLUENCE)
     figure.colorbar(scale, axes, orientation="horizontal").outline.set_visible(False)
     set_influence_ticks(axes, len(network.members), which="x")
     axes.set_xlabel(key, fontsize=small_font_size())
 
 
-def influence_scale(n: int) -> LogNorm:
+def log_influence_colour_scale(n: int) -> LogNorm:
     """Return the logarithmic colour scale for fractions among ``n`` peers."""
     return LogNorm(vmin=influence_scale_floor(n), vmax=1.0)
 
@@ -147,7 +162,7 @@ def set_influence_ticks(axes: Axes, n: int, which: str) -> None:
     near = 0.45
     if which == "x":
         inches = axes.bbox.width / axes.figure.dpi
-        near = -np.log10(low) * font_scaled(0.72) / inches
+        near = -np.log10(low) * scale_length_to_font(0.72) / inches
     ticks = [t for t in ticks if abs(np.log10(t * n)) > near]
     even = "uniform: " if which == "x" else "uniform:\n"
     texts = [percent(t) for t in ticks] + [even + percent(1 / n)]

@@ -23,14 +23,14 @@ from dfl_unlearn.reporting.plots._style import (
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
     add_title,
-    available_width,
     keep_rows,
     legend_below,
     resize,
+    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     wrapped_row_labels,
 )
 from dfl_unlearn.reporting.plots.registry import plots
@@ -39,17 +39,17 @@ from dfl_unlearn.reporting.results.figures.series import (
     PeerRange,
     Series,
     series_rows,
-    spans_magnitudes,
+    suits_log_axis,
 )
 from dfl_unlearn.reporting.results.figures.training import (
     ConsensusCurve,
     ScoreCurves,
-    consensus_curve,
+    consensus_distance_curve,
     label_by_trainer,
-    score_curves,
+    score_curves_on_test_set,
     score_vs_bytes_curves,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 @plots.register("accuracy")
@@ -58,16 +58,19 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
 
     The line is the mean over peers; the band spans the worst to the best peer.
     """
-    scores = score_curves(view)
-    width, narrow = available_width(figure)
-    high = font_scaled(2.3 if narrow else 2.9)
+    scores = score_curves_on_test_set(view)
+    width, narrow = width_and_panel_stacking(figure)
+    high = scale_length_to_font(2.3 if narrow else 2.9)
     resize(figure, width, high)
     if scores.final:
         part = 0.36 if narrow else 0.24
         names, row = wrapped_row_labels(
             (one.name for one in scores.final), part * width
         )
-        rows, frame = row * len(names), font_scaled(0.75)  # title, ticks and label
+        rows, frame = (
+            row * len(names),
+            scale_length_to_font(0.75),
+        )  # title, ticks and label
         if narrow:
             left, right = figure.subplots(2, 1, height_ratios=[high - frame, rows])
         else:
@@ -113,16 +116,19 @@ def accuracy_bytes(view: ResultsView, figure: Figure) -> None:
 def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
     """Draw ``accuracy-bytes`` with one line per run and a marker at its end."""
     curves, first = score_vs_bytes_curves(runs), next(iter(runs.values()))
-    width, narrow = available_width(figure)
-    resize(figure, width, font_scaled(2.3 if narrow else 2.9))
+    width, narrow = width_and_panel_stacking(figure)
+    resize(figure, width, scale_length_to_font(2.3 if narrow else 2.9))
     axes = figure.subplots()
     for k, curve in enumerate(curves):
         look = {"color": CURVES[k % len(CURVES)], "marker": SHAPES[k % len(SHAPES)]}
         last = slice(-1, None)
         axes.plot(
-            curve.x, curve.y, label=escape_long_label(curve.name), markevery=last
+            curve.x,
+            curve.y,
+            label=escape_without_truncating(curve.name),
+            markevery=last,
         )[0].set(**look)
-    if spans_magnitudes(np.concatenate([curve.x for curve in curves])):
+    if suits_log_axis(np.concatenate([curve.x for curve in curves])):
         log_axis(axes, "x", format_bytes)
     else:
         axes.set_xlim(0, max(1.05 * axes.dataLim.x1, 4))
@@ -140,14 +146,14 @@ def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> No
 @plots.register("consensus")
 def consensus(view: ResultsView, figure: Figure) -> None:
     """Mean squared distance of the peers' models from their average, by round."""
-    shown = consensus_curve(view)
-    width, narrow = available_width(figure)
-    resize(figure, width, font_scaled(2.1 if narrow else 2.5))
+    shown = consensus_distance_curve(view)
+    width, narrow = width_and_panel_stacking(figure)
+    resize(figure, width, scale_length_to_font(2.1 if narrow else 2.5))
     axes = figure.subplots()
     _draw_over_rounds(axes, shown.training)
     keys = [axes.lines[0]]
     for k, (claim, point) in enumerate(shown.after):
-        name = escape_long_label(point.name)
+        name = escape_without_truncating(point.name)
         axes.plot(
             point.x, point.y, label=name, clip_on=False, **_marker_style(claim, k)
         )

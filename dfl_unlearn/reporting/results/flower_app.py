@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import writing
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.atomic_write import writing
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.errors import (
     AppError,
@@ -28,7 +28,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
 from dfl_unlearn.reporting.results.figures.series import Floats
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.run_io import open_folder
+from dfl_unlearn.simulation.folder.run_io import open_or_create_run_folder
 from dfl_unlearn.simulation.folder.topology_and_history import (
     read_topology,
     topology_entry,
@@ -135,7 +135,7 @@ class AppView:
         """Read the folder that ``save`` wrote."""
         folder = RunFolder(path)
         told, stored = folder.read_json(APP), folder.read_tensors(_NUMBERS)
-        with detect_corruption(folder.path(APP)):
+        with reraise_as_corruption(folder.path(APP)):
             if told["format"] != _FORMAT:
                 raise StoreCorruptError(
                     f"{folder.path(APP)}: format must be {_FORMAT}, got "
@@ -172,7 +172,7 @@ class AppView:
         check_output_folder(path)
         with writing(path):
             path.mkdir(parents=True, exist_ok=True)
-        folder, norms = open_folder(path), self.trace.norms
+        folder, norms = open_or_create_run_folder(path), self.trace.norms
         values = np.reshape(list(self.metrics.values()), (-1, *norms.shape))
         told = {
             "format": _FORMAT,

@@ -4,16 +4,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.accounting.ledger.composition import LedgerRow
 from dfl_unlearn.accounting.ledger.entries import Observer
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.accounting.ledger.totals import LedgerRow
 from dfl_unlearn.engine.messages.training_exposure import training_messages_by_owner
 from dfl_unlearn.errors import CorruptStateError, DflUnlearnError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
-    read_state,
+    read_manifest_and_state,
     read_topology_config_round,
     stored_ledger_head,
 )
@@ -61,7 +61,7 @@ class RunLedgers:
         if not self.folder.path(place).is_file():
             return ""
         try:
-            with detect_corruption(self.folder.path(place)):
+            with reraise_as_corruption(self.folder.path(place)):
                 label = label_of(protocol_of(self.folder.read_json(place)["protocol"]))
         except DflUnlearnError:  # a protocol from a package that is not installed
             return ""
@@ -72,8 +72,8 @@ class RunLedgers:
         place = f"outcomes/{title}/request.json"
         if not self.folder.path(place).is_file():
             return False
-        past = read_state(self.folder)[0].get("carried_out", ())
-        with detect_corruption(self.folder.path(place)):
+        past = read_manifest_and_state(self.folder)[0].get("carried_out", ())
+        with reraise_as_corruption(self.folder.path(place)):
             name = self.folder.read_json(place)["request_id"]
             if name not in [one["request"] for one in past]:
                 return False
@@ -111,7 +111,7 @@ class RunLedgers:
             book = self._load(title)
             book.budget = config.privacy_budget
             owners = {entry.owner for entry in book.entries}
-            with detect_corruption(f"{self.folder.root}/{self.places[title]}"):
+            with reraise_as_corruption(f"{self.folder.root}/{self.places[title]}"):
                 sent = training_messages_by_owner(topology, config, owners, rounds)
             found[title] = book.table(
                 owner=owner, observer=observer, delta=delta, sent=sent
@@ -122,11 +122,11 @@ class RunLedgers:
         """Load a ledger; errors for a damaged one name its file in the run folder."""
         place = self.places[title]
         noted = None
-        with detect_corruption(
+        with reraise_as_corruption(
             f"{self.folder.root}: the recorded head of the ledger of {title}"
         ):
             if title == COMMITTED:
-                noted = stored_ledger_head(read_state(self.folder)[0])
+                noted = stored_ledger_head(read_manifest_and_state(self.folder)[0])
             elif self.folder.path(f"outcomes/{title}/outcome.json").is_file():
                 outcome = self.folder.read_json(f"outcomes/{title}/outcome.json")
                 noted = stored_ledger_head(outcome)

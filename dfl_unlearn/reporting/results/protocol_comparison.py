@@ -21,7 +21,7 @@ from dfl_unlearn.engine.training.convergence_warnings import (
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS, certificate_status
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.cost import Cost
 
@@ -171,7 +171,7 @@ class ComparisonTable:
             TRIGGER: f"the backdoor's attack success rate was {before}",
             CLASS: f"test accuracy on {gone} was {before}",
         }.get(column.metric, f"{column.title} was {before}")
-        parts = _describe_values_after(column, tried)
+        parts = _describe_protocols_per_value(column, tried)
         if all(row.name != "retrain" for row in tried):
             again = [row for row in self.rows if row.world == "reference"]
             parts += [
@@ -180,7 +180,7 @@ class ComparisonTable:
         return f"Forgetting {self.what}: {start} before unlearning; {'; '.join(parts)}."
 
 
-def score_columns(run: TrainedRun) -> tuple[Column, ...]:
+def default_metric_columns(run: TrainedRun) -> tuple[Column, ...]:
     """Return the default metric columns for a run, in display order."""
     score = run.score
     word = {"mse": "mean squared error"}.get(score, score)
@@ -214,7 +214,7 @@ def score_columns(run: TrainedRun) -> tuple[Column, ...]:
 
 def comparison_tables(view: ResultsView) -> tuple[ComparisonTable, ...]:
     """Return one comparison table per forget request in the view, in order."""
-    columns = {column.metric: column for column in score_columns(view.run)}
+    columns = {column.metric: column for column in default_metric_columns(view.run)}
     for name in view.shown_metrics:
         columns.setdefault(name, _metric_column(name))
     tables = view.measured(tuple(columns))
@@ -335,7 +335,7 @@ def _table_notes(
         )
     for row in tried:
         if row.outcome and row.outcome.certificate and "conditional" in row.status:
-            yield from _condition_notes(row.outcome.certificate)
+            yield from _unproven_assumption_notes(row.outcome.certificate)
     said: dict[str, list[Row]] = {}
     for row in tried:
         assert row.outcome is not None
@@ -348,7 +348,7 @@ def _table_notes(
         yield text if plain else f"{names}: {text}"
 
 
-def _condition_notes(certificate: Certificate) -> Iterator[str]:
+def _unproven_assumption_notes(certificate: Certificate) -> Iterator[str]:
     """Yield one note per unproven assumption of a conditional certificate."""
     notes = {a.name: a.note for a in certificate.assumptions if a.note}
     for reason in certificate.reasons:
@@ -390,7 +390,7 @@ def _retraining_changes_nothing(reference_rows: Sequence[Row]) -> bool:
     return abs(before - again) < 0.01
 
 
-def _describe_values_after(column: Column, tried: Sequence[Row]) -> list[str]:
+def _describe_protocols_per_value(column: Column, tried: Sequence[Row]) -> list[str]:
     """Return one phrase per value of a column, naming the protocols that reach it."""
     rows = sorted(tried, key=lambda row: row.scores.get(column.metric, math.inf))
     if len(rows) > MOST_NAMED:

@@ -34,7 +34,7 @@ VALUES = (
 )
 
 
-def summarize(
+def summarize_over_seeds(
     rows: "pd.DataFrame",
     point_numbers: Mapping[str, int],
     points: "pd.DataFrame",

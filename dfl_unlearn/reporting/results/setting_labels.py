@@ -18,13 +18,13 @@ def differing_keys(settings: Sequence[Mapping[str, Any]]) -> list[str]:
 def format_settings(settings: Mapping[str, Any], keys: Sequence[str]) -> str:
     """Format the selected settings as ``key=value``, with shortened keys."""
     return " ".join(
-        f"{_shortest_key(key, settings)}={settings[key]}"
+        f"{_shortest_unique_key_suffix(key, settings)}={settings[key]}"
         for key in keys
         if key in settings
     )
 
 
-def _shortest_key(key: str, settings: Mapping[str, Any]) -> str:
+def _shortest_unique_key_suffix(key: str, settings: Mapping[str, Any]) -> str:
     """Return the shortest unambiguous suffix of a dotted key."""
     parts = key.split(".")
     for k in range(len(parts) - 1, 0, -1):

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import cause, from_json, to_json
+from dfl_unlearn._core.files.atomic_write import cause, from_json, to_json
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import (
     InputFileError,
     RunLockedError,
@@ -95,10 +95,10 @@ def point_key(case: Case) -> str:
     return to_json("point", [case.setting, values])
 
 
-def network_family(case: Case) -> str:
+def topology_family(case: Case) -> str:
     """Return a case's ``topology.use``; for a file, only its stem."""
     place = case.folder / "config.json"
-    with detect_corruption(place):
+    with reraise_as_corruption(place):
         use = from_json(place.read_text("utf-8"))["topology"]["use"]
         _check_type(str, use=use)
     return Path(use).stem
@@ -120,7 +120,7 @@ def _int_as_float(value: Any) -> Any:
     return float(value) if type(value) is int else value
 
 
-def read_plan(root: Path) -> Mapping[str, Any]:
+def read_sweep_plan(root: Path) -> Mapping[str, Any]:
     """Read and validate the ``sweep.json`` of a sweep folder.
 
     Returns:
@@ -140,7 +140,7 @@ def read_plan(root: Path) -> Mapping[str, Any]:
             f"{root}: must be a sweep folder, got no readable {PLAN} there "
             f"({cause(error)}); create one with 'dfl-unlearn sweep'"
         ) from error
-    with detect_corruption(place):
+    with reraise_as_corruption(place):
         plan = from_json(text.decode())
         _check_type(dict, plan=plan)
         if plan["format"] not in (1, PLAN_FORMAT):
@@ -176,7 +176,7 @@ def _check_plan(plan: Mapping[str, Any]) -> None:
 
 def read_cases(root: Path, plan: Mapping[str, Any], sweep: str) -> tuple[Case, ...]:
     """Return the plan's cases with their status, in order, for the sweep's name."""
-    failures = _read_failures(root)
+    failures = _read_last_failures(root)
     return tuple(
         _load_case(root, plan, entry, sweep, failures.get(entry["case"]))
         for entry in plan["cases"]
@@ -194,7 +194,7 @@ def _load_case(
     known: dict[str, Any] = {"status": "partial" if folder.is_dir() else "missing"}
     place = folder / CASE
     if place.is_file():
-        with detect_corruption(place):
+        with reraise_as_corruption(place):
             known = {"status": "done", **_read_case(place)}
     elif failure is not None:
         known = {
@@ -237,11 +237,11 @@ def _read_case(place: Path) -> dict[str, Any]:
     }
 
 
-def _read_failures(root: Path) -> dict[str, Mapping[str, Any]]:
+def _read_last_failures(root: Path) -> dict[str, Mapping[str, Any]]:
     """Return each case's last failure, even if it was completed later."""
     place = root / FAILURES
     found: dict[str, Mapping[str, Any]] = {}
-    with detect_corruption(place):
+    with reraise_as_corruption(place):
         for line in ChecksummedLog(place, _deny_lock, remedy=UNREADABLE).records():
             _check_type(str, **{k: line[k] for k in ("case", "error", "message")})
             _check_seconds(line["seconds"])

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from dfl_unlearn._core.files.atomic import from_json, to_json
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.atomic_write import from_json, to_json
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.sweep_cases import Case, point_key
 
@@ -34,12 +34,12 @@ def joined_cases(
             new = replace(case, point=values, setting=setting)
             old = found.setdefault(case.name, new)
             if old is not new:
-                found[case.name] = _more_complete(old, new)
+                found[case.name] = _more_complete_case(old, new)
     _check_unique_seeds(found.values())
     return tuple(found.values())
 
 
-def unique_names(names: Sequence[str]) -> list[str]:
+def number_repeated_names(names: Sequence[str]) -> list[str]:
     """Append a number to repeated sweep names."""
     return [
         name if names[:k].count(name) == 0 else f"{name} ({names[: k + 1].count(name)})"
@@ -93,7 +93,7 @@ def _axis_value(case: Case, plan: Mapping[str, Any], axis: str) -> Any:
     config: Any = plan.get("base", {})
     place = case.folder / "config.json"
     if place.is_file():
-        with detect_corruption(place):
+        with reraise_as_corruption(place):
             config = from_json(place.read_text("utf-8"))
     for key in axis.split(",")[0].strip().split("."):
         config = _get_entry(config, key)
@@ -109,7 +109,7 @@ def _get_entry(value: Any, key: str) -> Any:
     return None
 
 
-def _more_complete(one: Case, other: Case) -> Case:
+def _more_complete_case(one: Case, other: Case) -> Case:
     """Return the more complete of two copies of a case."""
     if one.status == other.status == "done" and one.digest != other.digest:
         raise InvalidArgumentError(

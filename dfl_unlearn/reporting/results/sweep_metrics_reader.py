@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.evaluation.tables.metric_table import (
     COLUMNS,
@@ -61,10 +61,10 @@ class CaseRows:
         import pyarrow as pa
 
         place = RunFolder(case.folder).root / RESULTS  # rejects symlinks
-        with detect_corruption(place):
+        with reraise_as_corruption(place):
             rows = _metric_rows(place)
             columns = {c: _required_column(rows, c).to_numpy() for c in INTEGER_COLUMNS}
-            columns["value"] = _value_column(rows)
+            columns["value"] = _values_with_infinities(rows)
             columns["seed"] = np.full(len(rows), case.seed, dtype=np.int64)
             words = {c: _required_column(rows, c) for c in TEXT_COLUMNS}
             words["case"] = pa.repeat(case.name, len(rows))
@@ -135,7 +135,7 @@ def _metric_rows(place: Path) -> "pa.Table":
     kinds = dict.fromkeys((*TEXT_COLUMNS, NAME, "note"), pa.string())
     kinds |= dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
     schema = pa.schema(kinds)
-    bodies = [body for body in _read_verified_lines(place) if _is_metric(body)]
+    bodies = [body for body in _read_verified_lines(place) if _is_metric_row(body)]
     if not bodies:
         return schema.empty_table()
     block = max(_BLOCK_BYTES, 2 * max(map(len, bodies)))
@@ -146,7 +146,7 @@ def _metric_rows(place: Path) -> "pa.Table":
     )
 
 
-def _is_metric(body: bytes) -> bool:
+def _is_metric_row(body: bytes) -> bool:
     """Return whether a record is a metric row, usually without parsing it."""
     plain = b'"type":"metric"' in body and body.rfind(b"{") == 0
     return plain or json.loads(body)["type"] == "metric"
@@ -191,7 +191,7 @@ def _required_column(rows: "pa.Table", column: str) -> "pa.Array":
     return values
 
 
-def _value_column(rows: "pa.Table") -> NDArray[np.float64]:
+def _values_with_infinities(rows: "pa.Table") -> NDArray[np.float64]:
     """Return the rows' values, restoring infinities from the ``note`` column."""
     values = np.array(rows["value"], dtype=np.float64)
     for k in np.flatnonzero(np.isnan(values)).tolist():

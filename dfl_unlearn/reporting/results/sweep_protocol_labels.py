@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from dfl_unlearn._core.files.atomic import from_json, to_json
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.atomic_write import from_json, to_json
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.reporting.results.setting_labels import (
@@ -61,7 +61,7 @@ class Attempt:
 def read_attempts(case: Case) -> tuple[Attempt, ...]:
     """Read a complete case's attempts in order, or raise StoreCorruptError."""
     folder = RunFolder(case.folder)
-    with detect_corruption(folder.root):
+    with reraise_as_corruption(folder.root):
         config = folder.read_json("config.json")
         found = []
         for place in folder.path("outcomes").glob("*/outcome.json"):

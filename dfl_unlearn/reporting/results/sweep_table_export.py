@@ -5,7 +5,7 @@ import io
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dfl_unlearn._core.files.atomic import make_folder, write_file
+from dfl_unlearn._core.files.atomic_write import make_folder, write_file
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
 
 if TYPE_CHECKING:

@@ -29,8 +29,13 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn._core.crash_test_hook import crash_if_requested
-from dfl_unlearn._core.files.atomic import create_file, sync_folder, to_json, writing
-from dfl_unlearn._core.files.corruption import SENSELESS
+from dfl_unlearn._core.files.atomic_write import (
+    create_new_file,
+    sync_folder,
+    to_json,
+    writing,
+)
+from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.failures.round_faults import FaultCounter
@@ -177,7 +182,9 @@ def remove_partial_checkpoints(folder: RunFolder) -> None:
             shutil.rmtree(place)
 
 
-def check_same_training(here: Mapping[str, Any], there: Mapping[str, Any]) -> None:
+def check_same_training_settings(
+    here: Mapping[str, Any], there: Mapping[str, Any]
+) -> None:
     """Raise if the settings differ from the stored ones (``there``), except rounds."""
     for path, a, b in _differences(here, there, "training"):
         if path != "training.rounds":
@@ -236,7 +243,7 @@ def _write_atomically(
             os.mkdir(temporary, 0o700)
             crash_if_requested("checkpoint", done, "create")
             for name, content in contents.items():
-                create_file(temporary / name, content, private=True)
+                create_new_file(temporary / name, content, private=True)
                 crash_if_requested("checkpoint", done, "write")
             sync_folder(temporary)
             crash_if_requested("checkpoint", done, "fsync")
@@ -349,7 +356,7 @@ def _read_verified(
         training, data = known["training"], known["data"]
         if not isinstance(training, dict) or not isinstance(data, str):
             raise StoreCorruptError("training must be a table and data a hash")
-    check_same_training(identity.training, training)
+    check_same_training_settings(identity.training, training)
     if requests == identity.requests and data != identity.data:
         raise DataMismatchError(
             f"{folder.root}: data hash {identity.data[:16]}... differs from "

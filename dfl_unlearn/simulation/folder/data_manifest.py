@@ -19,7 +19,7 @@ from dfl_unlearn._core.dataclass_parsing import (
     declared_settings,
     parse_dataclass_strict,
 )
-from dfl_unlearn._core.stored_fields import MEANT
+from dfl_unlearn._core.settings_serialization import MEANT
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
@@ -110,7 +110,7 @@ def rebuild_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
             ).into(data)
         if features is not None:
             asked = parse_dataclass_strict(FeatureOptions, features, "manifest.json")
-            data = replace_with_features(data, _locate_extractor(folder, asked))
+            data = replace_with_features(data, _locate_feature_extractor(folder, asked))
         return data
     # Version 0.1.0 always derived the number of classes from the largest label.
     options["num_classes"] = (manifest["model"] or {}).get("num_classes")
@@ -180,7 +180,9 @@ def _absolute_paths(recipe: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def _locate_extractor(folder: RunFolder, asked: FeatureOptions) -> FeatureOptions:
+def _locate_feature_extractor(
+    folder: RunFolder, asked: FeatureOptions
+) -> FeatureOptions:
     """Locate the extractor's folder at its stored path or in a parent of the run."""
     path = Path(asked.use)
     if not path.is_absolute() or path.is_dir():

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import from_json, to_json
+from dfl_unlearn._core.files.atomic_write import from_json, to_json
 from dfl_unlearn._core.files.checksummed_lines import append_line
 from dfl_unlearn.errors import StoreWriteError
 
@@ -47,7 +47,7 @@ class FolderLogHandler(logging.Handler):
             },
         )
         with suppress(StoreWriteError, OSError, UnicodeError):
-            start = b"" if self._clean else self._missing_newline()
+            start = b"" if self._clean else self._newline_if_unterminated()
             append_line(self._place, start + line.encode() + b"\n", durable=False)
             self._clean = True
 
@@ -56,7 +56,7 @@ class FolderLogHandler(logging.Handler):
         logging.getLogger("dfl_unlearn").removeHandler(self)
         self.close()
 
-    def _missing_newline(self) -> bytes:
+    def _newline_if_unterminated(self) -> bytes:
         """Return a newline if a crash left the last line unterminated."""
         if not self._place.exists() or not self._place.stat().st_size:
             return b""
@@ -72,7 +72,7 @@ def attach_log_file(place: Path) -> FolderLogHandler:
     return handler
 
 
-def log_records(place: Path) -> Iterator[dict[str, str]]:
+def read_intact_log_records(place: Path) -> Iterator[dict[str, str]]:
     """Iterate over the intact records of a log file, if it exists.
 
     Each has the keys ``time``, ``level``, ``logger`` and ``message``.

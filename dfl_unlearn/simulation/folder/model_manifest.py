@@ -25,7 +25,7 @@ from dfl_unlearn.models.linearized_model import (
     OWN,
     LinearizedModel,
     Origin,
-    provenance_of,
+    implied_weight_provenance,
 )
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -46,7 +46,7 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
     start: dict[str, Tensor] = {}
     if type(model) in (FlatModel, LinearizedModel) and model.start is not None:
         start["params"] = model.start
-        origin = provenance_of(model.condition)
+        origin = implied_weight_provenance(model.condition)
         if (
             not _is_custom_module(model) or origin == "these_data"
         ):  # otherwise the module states it
@@ -74,7 +74,7 @@ def read_model(
         return found.starting_from(start["params"], saw=found.saw)
     origin = get_args(Origin)[int(start["origin"])]
     saw = None if origin == "unknown" else origin
-    if provenance_of(found.condition) != origin:
+    if implied_weight_provenance(found.condition) != origin:
         found = found.starting_from(None)
     return found.starting_from(start["params"], saw=saw)
 

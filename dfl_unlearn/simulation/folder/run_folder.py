@@ -17,17 +17,20 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import (
+from dfl_unlearn._core.files.atomic_write import (
     cause,
     from_json,
-    link_file,
+    hard_link_identical_file,
     make_folder,
     to_json,
     write_file,
     writing,
 )
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
-from dfl_unlearn._core.files.deferred_flush import flush_leftovers, may_have_lost_writes
+from dfl_unlearn._core.files.deferred_flush import (
+    flush_after_killed_process,
+    may_have_lost_writes,
+)
 from dfl_unlearn._core.files.filesystem import (
     is_flush_deferred,
     lock,
@@ -186,7 +189,7 @@ class RunFolder:
             RunLockedError: If another process, or another object, holds it.
         """
         if self._depth == 0:
-            self._lock = self._acquire()
+            self._lock = self._try_acquire_lock()
             if self._lock is None:
                 raise RunLockedError(
                     f"{self.root} is in use by {self._describe_lock_holder()}; the "
@@ -299,7 +302,7 @@ class RunFolder:
         if self._twin is not None:
             place = self.path(rel)
             make_folder(place.parent)
-            if link_file(place, data, source=self._twin / rel):
+            if hard_link_identical_file(place, data, source=self._twin / rel):
                 return place
         return self.write_bytes(rel, data, private=True)
 
@@ -398,7 +401,7 @@ class RunFolder:
         """Return the folder's path."""
         return f"RunFolder({str(self.root)!r})"
 
-    def _acquire(self) -> int | None:
+    def _try_acquire_lock(self) -> int | None:
         """Acquire the lock and return its handle, or None if it is taken."""
         place = self.path(_LOCK)
         with writing(place):
@@ -418,7 +421,7 @@ class RunFolder:
                 # Write before truncating: ext4 flushes a file truncated to zero.
                 os.pwrite(handle, note, 0)
                 os.ftruncate(handle, len(note))
-            flush_leftovers(self.root)
+            flush_after_killed_process(self.root)
         except BaseException:
             os.close(handle)
             raise

@@ -7,8 +7,8 @@ ledger: a shorter ledger has lost entries, a longer one has spent more budget si
 
 While a forget request is being committed, the manifest also holds its successor under
 ``next``. An interrupted commit is completed when the folder is next opened
-(``simulation.folder.commit``). While another process is committing, the state file
-determines which of the two manifests is current.
+(``simulation.folder.commit_request``). While another process is committing, the state
+file determines which of the two manifests is current.
 """
 
 import re
@@ -20,8 +20,8 @@ from typing import Any
 from torch import nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import together, write_file
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.atomic_write import together, write_file
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
@@ -45,7 +45,12 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree, noise_self_check
-from dfl_unlearn.simulation.folder.commit import FINAL, LEDGER, PERSONAL, recover_commit
+from dfl_unlearn.simulation.folder.commit_request import (
+    FINAL,
+    LEDGER,
+    PERSONAL,
+    recover_commit,
+)
 from dfl_unlearn.simulation.folder.data_manifest import (
     check_same_data,
     data_entry,
@@ -66,13 +71,13 @@ from dfl_unlearn.simulation.folder.serialization import (
     request_to_dict,
 )
 from dfl_unlearn.simulation.folder.topology_and_history import (
-    read_history,
-    read_record,
+    append_round_metrics,
+    read_round_metrics,
     read_topology,
+    read_training_record,
     topology_entry,
-    write_history,
-    write_record,
     write_topology,
+    write_training_record,
 )
 from dfl_unlearn.topology.graph import Topology
 
@@ -81,21 +86,20 @@ __all__ = [
     "FORMAT",
     "LEDGER",
     "applied_request_to_dict",
-    "check_noise_stream",
+    "check_same_random_stream",
     "check_storable",
     "config_from_dict",
     "config_to_dict",
-    "finish_run",
     "has_per_attempt_noise",
     "initial_manifest",
     "load_personal_state",
-    "open_folder",
+    "open_or_create_run_folder",
     "read_applied_requests",
     "read_data_and_model",
     "read_ledger",
     "read_manifest",
+    "read_manifest_and_state",
     "read_run",
-    "read_state",
     "read_topology_config_round",
     "read_topology_data_model",
     "read_verified_personal_state",
@@ -104,6 +108,7 @@ __all__ = [
     "request_to_dict",
     "save_run",
     "stored_ledger_head",
+    "write_finished_run",
 ]
 
 FORMATS: Mapping[str, int] = {
@@ -124,13 +129,13 @@ FORMATS: Mapping[str, int] = {
 def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
     """Save a run and return it bound to the folder, with a durable ledger."""
     check_storable(run.config, path)
-    folder = open_folder(path)
+    folder = open_or_create_run_folder(path)
     with folder.locked():
         remove_unused_ledger(folder)
         write_topology(folder, run.topology)
         ledger = run.ledger.fork(folder.path(LEDGER))
         if run.history is not None:
-            write_history(folder, run.history)
+            append_round_metrics(folder, run.history)
         begun = initial_manifest(
             folder.name, run.topology, run.data, run.model, run.config
         )
@@ -139,10 +144,10 @@ def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
         ]
         begun["keyed"] = run.keyed
         begun["start"] = write_initial_params(folder, run.model)
-        return finish_run(folder, begun, replace(run, ledger=ledger))
+        return write_finished_run(folder, begun, replace(run, ledger=ledger))
 
 
-def open_folder(path: str | Path) -> RunFolder:
+def open_or_create_run_folder(path: str | Path) -> RunFolder:
     """Open a run folder, creating it if ``path`` is missing or empty."""
     path = Path(path)
     if _is_empty(path):
@@ -173,7 +178,7 @@ def remove_unused_ledger(folder: RunFolder) -> None:
         place.unlink()
 
 
-def finish_run(
+def write_finished_run(
     folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun
 ) -> TrainedRun:
     """Write the final state and manifest, then ``done.json``; idempotent.
@@ -185,9 +190,11 @@ def finish_run(
         folder.write_tensors(FINAL, {"params": run.state.params, **run.state.slots})
         if run.personal:
             folder.write_tensors(PERSONAL, flatten_personal_state(run.personal))
-        entry = None if run.record is None else write_record(folder, run.record)
+        entry = (
+            None if run.record is None else write_training_record(folder, run.record)
+        )
     state = state_digest(run.state)
-    _write_fault_event(folder, run)
+    _log_mean_not_preserved(folder, run)
     write_manifest(
         folder,
         {
@@ -213,7 +220,7 @@ def finish_run(
     )
 
 
-def _write_fault_event(folder: RunFolder, run: TrainedRun) -> None:
+def _log_mean_not_preserved(folder: RunFolder, run: TrainedRun) -> None:
     """Log one event that counts the rounds that did not preserve the peers' mean."""
     moved = run.info.get("faults", {}).get(MEAN_MOVED, ())
     known = (row.get("what") for row in folder.records() if row.get("type") == "event")
@@ -261,15 +268,15 @@ def read_run(
             f"{folder.root}: must hold a finished run, got no done.json; the run was "
             f"interrupted, continue it with: dfl-unlearn resume {folder.root}"
         )
-    with detect_corruption(f"{folder.root}/manifest.json"):
+    with reraise_as_corruption(f"{folder.root}/manifest.json"):
         return _read_finished_run(folder, data, model)
 
 
 def _read_finished_run(
     folder: RunFolder, data: PeerData | None, model: FlatModel | nn.Module | None
 ) -> TrainedRun:
-    manifest, state = read_state(folder)
-    check_noise_stream(folder, manifest)
+    manifest, state = read_manifest_and_state(folder)
+    check_same_random_stream(folder, manifest)
     data, model = read_data_and_model(folder, manifest, data, model)
     check_same_data(folder, manifest, data, StoreCorruptError)
     if tuple(state.params.shape) != (data.n, model.size):
@@ -291,8 +298,8 @@ def _read_finished_run(
         model=model,
         config=config,
         state=state,
-        record=read_record(folder, manifest["record"]),
-        history=read_history(folder, config),
+        record=read_training_record(folder, manifest["record"]),
+        history=read_round_metrics(folder, config),
         ledger=read_ledger(folder, manifest, config),
         rng=RngTree(config.seed),
         digest=_read_run_digest(folder, manifest),
@@ -338,7 +345,7 @@ def read_verified_personal_state(
     return found
 
 
-def check_noise_stream(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
+def check_same_random_stream(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
     """Raise if the keyed random stream differs from the one the run was made with."""
     then, now = tuple(manifest["noise_self_check"]), noise_self_check()
     if then != now:
@@ -426,7 +433,7 @@ def read_manifest(folder: RunFolder) -> dict[str, Any]:
     """
     recover_commit(folder)
     manifest: dict[str, Any] = folder.read_json("manifest.json")
-    with detect_corruption(f"{folder.root}/manifest.json"):
+    with reraise_as_corruption(f"{folder.root}/manifest.json"):
         if manifest.get("format") not in (1, FORMAT):
             raise StoreCorruptError(
                 f"{folder.root}/manifest.json: format must be 1 or {FORMAT}, got "
@@ -444,11 +451,11 @@ def read_manifest(folder: RunFolder) -> dict[str, Any]:
     return manifest
 
 
-def read_state(folder: RunFolder) -> tuple[dict[str, Any], PeerState]:
+def read_manifest_and_state(folder: RunFolder) -> tuple[dict[str, Any], PeerState]:
     """Return the current manifest and state; see the module docstring."""
     manifest = read_manifest(folder)
     tensors = folder.read_tensors(FINAL)
-    with detect_corruption(f"{folder.root}/manifest.json"):
+    with reraise_as_corruption(f"{folder.root}/manifest.json"):
         params = tensors.pop("params")
         coming = manifest.pop(NEXT, None)  # another process is committing
         if coming and coming["state"] == state_digest(PeerState(params=params)):
@@ -463,8 +470,8 @@ def read_topology_config_round(
 ) -> tuple[Topology, SimulationConfig, int]:
     """Read a run's topology, configuration and current round, but not its data."""
     folder = RunFolder(path)
-    manifest, state = read_state(folder)
-    with detect_corruption(f"{folder.root}/manifest.json"):
+    manifest, state = read_manifest_and_state(folder)
+    with reraise_as_corruption(f"{folder.root}/manifest.json"):
         config = config_from_dict(manifest["training"])
         return read_topology(folder, manifest), config, state.round
 
@@ -476,7 +483,7 @@ def read_topology_data_model(path: str | Path) -> tuple[Topology, PeerData, Flat
     """
     folder = RunFolder(path)
     manifest = read_manifest(folder)
-    with detect_corruption(f"{folder.root}/manifest.json"):
+    with reraise_as_corruption(f"{folder.root}/manifest.json"):
         data, model = read_data_and_model(folder, manifest, None, None)
         check_same_data(folder, manifest, data, DataMismatchError)
         return read_topology(folder, manifest), data, model

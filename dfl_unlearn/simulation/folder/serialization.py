@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, cast
 
-from dfl_unlearn._core.stored_fields import settings_to_dicts, stored_fields
+from dfl_unlearn._core.settings_serialization import settings_to_dicts, stored_fields
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import (
@@ -14,7 +14,7 @@ from dfl_unlearn.engine.config import (
     trainers,
 )
 from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
-from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.topology.graph import TopologySchedule

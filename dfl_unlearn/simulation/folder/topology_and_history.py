@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
-from dfl_unlearn._core.files.atomic import together
-from dfl_unlearn._core.files.corruption import detect_corruption
-from dfl_unlearn._core.stored_fields import stored_fields
+from dfl_unlearn._core.files.atomic_write import together
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.settings_serialization import stored_fields
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
@@ -26,8 +26,8 @@ from dfl_unlearn.engine.rounds.evaluation_history import (
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.serialization import request_from_dict
-from dfl_unlearn.topology.departure import without_peer
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.peer_departure import without_peer
 
 ROUND = "record/round-{:06d}.safetensors"
 
@@ -104,7 +104,7 @@ def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
     return topology
 
 
-def record_entry(record: TrainingRecord) -> dict[str, Any]:
+def training_record_entry(record: TrainingRecord) -> dict[str, Any]:
     """Return the manifest entry of a training record."""
     dynamics = stored_fields(record.dynamics)
     return {
@@ -144,9 +144,9 @@ def _record_digest(record: TrainingRecord) -> str:
     return found.hexdigest()
 
 
-def write_record(folder: RunFolder, record: TrainingRecord) -> dict[str, Any]:
+def write_training_record(folder: RunFolder, record: TrainingRecord) -> dict[str, Any]:
     """Write a record's plan, norms and snapshots; return its manifest entry."""
-    entry = record_entry(record)
+    entry = training_record_entry(record)
     folder.write_json("record/plan.json", {"format": 1, **entry})
     arrays: dict[str, Any] = {"step_sizes": record.step_sizes}
     if record.gradient_norms is not None:
@@ -161,7 +161,7 @@ def write_record(folder: RunFolder, record: TrainingRecord) -> dict[str, Any]:
     return entry
 
 
-def read_record(
+def read_training_record(
     folder: RunFolder, known: Mapping[str, Any] | None
 ) -> TrainingRecord | None:
     """Read the training record, or return None if none was stored.
@@ -237,7 +237,7 @@ def round_metrics_record(
     }
 
 
-def write_history(folder: RunFolder, history: History) -> None:
+def append_round_metrics(folder: RunFolder, history: History) -> None:
     """Append the evaluated rounds that ``results.jsonl`` does not hold yet."""
     known = {r["round"] for r in folder.records() if r.get("type") == "round"}
     new = [
@@ -249,13 +249,13 @@ def write_history(folder: RunFolder, history: History) -> None:
         folder.append(*new)
 
 
-def read_history(folder: RunFolder, config: SimulationConfig) -> History | None:
+def read_round_metrics(folder: RunFolder, config: SimulationConfig) -> History | None:
     """Read the metrics of a run's evaluated rounds, or None if there are none.
 
     ``config`` selects the rounds, which excludes the former last round of a run that
     has been extended since.
     """
-    with detect_corruption(f"{folder.root}/results.jsonl"):
+    with reraise_as_corruption(f"{folder.root}/results.jsonl"):
         rows = {
             int(r["round"]): r
             for r in folder.records()

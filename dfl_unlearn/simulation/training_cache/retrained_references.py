@@ -15,8 +15,8 @@ from pathlib import Path
 
 import torch
 
-from dfl_unlearn._core.files.atomic import together
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.atomic_write import together
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
@@ -38,8 +38,8 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.simulation.training_cache.reuse_training import (
-    has_digest,
-    training_ledger,
+    matches_training_digest,
+    training_only_privacy_ledger,
 )
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.simulation.training_cache.training_key import (
@@ -58,7 +58,7 @@ _OCCASION: ContextVar[str | None] = ContextVar("_OCCASION", default=None)
 
 
 @contextmanager
-def reusing_references(occasion: str | None = None) -> Iterator[None]:
+def allowing_cached_references(occasion: str | None = None) -> Iterator[None]:
     """Allow ``retrain_cached`` to use cached references within this context.
 
     Outside it, retraining is always computed, so replaying an attempt is a real check.
@@ -191,7 +191,7 @@ def _find_reference(
     """Load a folder's reference with this key, if it has an intact one."""
     for place in sorted(root.glob("reference/*/manifest.json")):
         try:
-            with detect_corruption(place):
+            with reraise_as_corruption(place):
                 at = f"reference/{place.parent.name}"
                 if reference := _read_reference(RunFolder(root), at, key, run, data):
                     return reference
@@ -222,9 +222,9 @@ def _read_reference(
         state=progress.state,
         record=None,
         history=rows_to_history(progress.rows),
-        ledger=training_ledger(config),
+        ledger=training_only_privacy_ledger(config),
         rng=run.rng,
         digest=known["digest"],
         info={**known["info"], "seconds": float(known["info"]["seconds"]), _KEY: key},
     )
-    return reference if has_digest(reference, known["digest"]) else None
+    return reference if matches_training_digest(reference, known["digest"]) else None

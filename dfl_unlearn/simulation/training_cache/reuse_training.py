@@ -12,23 +12,23 @@ from dataclasses import replace
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.blas_threads import BLAS_FIELDS
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.rounds.evaluation_history import run_digest
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.threads import BLAS_FIELDS
 from dfl_unlearn.engine.training.loop import TrainingPlan
-from dfl_unlearn.engine.training.privacy_spending import spend_training_budget
+from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
-    finish_run,
     read_ledger,
     read_manifest,
     read_run,
+    write_finished_run,
 )
-from dfl_unlearn.simulation.folder.topology_and_history import write_history
+from dfl_unlearn.simulation.folder.topology_and_history import append_round_metrics
 from dfl_unlearn.simulation.resuming import create_resumable_run
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.simulation.training_cache.training_key import training_key
@@ -67,19 +67,22 @@ def train_cached(
         return run
 
 
-def training_ledger(config: SimulationConfig) -> PrivacyLedger:
+def training_only_privacy_ledger(config: SimulationConfig) -> PrivacyLedger:
     """Return an in-memory ledger that holds only the privacy cost of training."""
     ledger = PrivacyLedger(config.privacy_budget)
-    spend_training_budget(ledger, config.private, config.rounds)
+    spend_training_privacy_budget(ledger, config.private, config.rounds)
     return ledger
 
 
-def has_digest(run: TrainedRun, digest: str) -> bool:
+def matches_training_digest(run: TrainedRun, digest: str) -> bool:
     """Return whether a loaded run is the result of the training with this digest."""
     used = dict(run.info["arithmetic"])
     used["blas"] = [{name: row[name] for name in BLAS_FIELDS} for row in used["blas"]]
     return run.history is not None and digest == run_digest(
-        run.state.params, run.history, used, ledger=training_ledger(run.config).head
+        run.state.params,
+        run.history,
+        used,
+        ledger=training_only_privacy_ledger(run.config).head,
     )
 
 
@@ -90,7 +93,7 @@ def _load_reusable_run(
     topology, data, model = parts
     try:
         run = read_run(holder, data=data, model=model)
-        if not run.requests and has_digest(run, digest):
+        if not run.requests and matches_training_digest(run, digest):
             return replace(run, topology=topology, data=data, model=model)
     except (DflUnlearnError, OSError, KeyError, TypeError) as error:
         _log.info("cannot reuse the training in %s: %s", holder.root, error)
@@ -107,7 +110,7 @@ def _copy_run_into(folder: RunFolder, run: TrainedRun) -> TrainedRun:
         _log.info("reusing the training in %s", run.folder)
         manifest = create_resumable_run(folder, plan).manifest
         ledger = read_ledger(folder, manifest, config)
-        spend_training_budget(ledger, config.private, config.rounds)
-        write_history(folder, run.history)
+        spend_training_privacy_budget(ledger, config.private, config.rounds)
+        append_round_metrics(folder, run.history)
         own = replace(run, ledger=ledger, refusals=Refusals())
-        return finish_run(folder, manifest, own)
+        return write_finished_run(folder, manifest, own)

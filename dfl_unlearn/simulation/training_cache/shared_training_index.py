@@ -12,7 +12,12 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from dfl_unlearn._core.files.atomic import create_file, from_json, to_json, writing
+from dfl_unlearn._core.files.atomic_write import (
+    create_new_file,
+    from_json,
+    to_json,
+    writing,
+)
 from dfl_unlearn._core.files.filesystem import lock, open_file
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -25,7 +30,7 @@ _WAIT_S = 0.02
 class _UnlockedRunFolder(RunFolder):
     """A run folder that is never locked or repaired, as its owner may be running."""
 
-    def _acquire(self) -> None:
+    def _try_acquire_lock(self) -> None:
         return None
 
 
@@ -84,7 +89,7 @@ class TrainingIndex:
         with writing(place):  # only a hint, so not worth an fsync
             place.parent.mkdir(parents=True, exist_ok=True)
             place.unlink(missing_ok=True)
-            create_file(place, text.encode(), durable=False)
+            create_new_file(place, text.encode(), durable=False)
 
     def began(self, key: str, case: RunFolder) -> bool:
         """Return whether a case began its training under this key."""

@@ -21,11 +21,11 @@ import torch
 
 import dfl_unlearn
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.rounds.evaluation_history import describe_numerics
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.linearized_model import OWN
@@ -72,7 +72,7 @@ def training_key(
         manifest = initial_manifest("", topology, data, model, config)
     except (InvalidArgumentError, UnknownNameError):
         return None
-    named = select_kernel(data, model, config, kernel)
+    named = with_auto_kernel_resolved(data, model, config, kernel)
     with limited_threads(named.blas_threads):
         arithmetic = describe_numerics(model, named)
     facts = [
@@ -80,7 +80,7 @@ def training_key(
         [manifest["data"]["fingerprint"], _data_metadata(data)],
         [model.loss_name, model.l2, tensors_digest(initialization_tensors(model))],
         [arithmetic, kernel, torch.backends.cpu.get_cpu_capability()],
-        _source_digest() if lasting else occasion,
+        _package_source_digest() if lasting else occasion,
     ]
     text = json.dumps(facts, sort_keys=True, default=repr)
     return sha256(text.encode()).hexdigest()[:32]
@@ -114,7 +114,7 @@ def _is_defined_by_package_alone(value: object) -> bool:
 
 
 @functools.cache
-def _source_digest() -> str:
+def _package_source_digest() -> str:
     """Return the SHA-256 of the package's source, which can change within a version."""
     digest = sha256()
     for folder, _, names in sorted(os.walk(Path(dfl_unlearn.__file__).parent)):

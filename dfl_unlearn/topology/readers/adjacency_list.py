@@ -9,7 +9,7 @@ import numpy as np
 
 from dfl_unlearn.errors import InputFileError
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
-from dfl_unlearn.topology.readers.node_names import is_count
+from dfl_unlearn.topology.readers.node_name_order import is_count
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
 

@@ -12,14 +12,14 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import coo_array, csr_array, issparse
 
-from dfl_unlearn._core.limits import DENSE_PEERS, check_limit
+from dfl_unlearn._core.run_size_limits import DENSE_PEERS, check_limit
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
     TopologyError,
 )
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
-from dfl_unlearn.topology.readers.node_names import is_number
+from dfl_unlearn.topology.readers.node_name_order import is_number
 from dfl_unlearn.topology.readers.text_table import BLANKS, TextTable, reject_line
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
@@ -110,7 +110,7 @@ def try_parse_matrix(table: TextTable, where: str) -> EdgeArrays | None:
     else:
         return None
     check_limit(DENSE_PEERS, len(cells), where)
-    values = _parse_cells(cells, comma=table.separator in ";\t")
+    values = _parse_numeric_cells(cells, comma=table.separator in ";\t")
     if values is None:
         return None
     if width == 3 and len(cells) == 3 and (values[:, 2] > 0).all():
@@ -134,7 +134,7 @@ def _reject_mismatched_names(
 ) -> None:
     """Reject a matrix whose row and column names differ; ignore other tables."""
     cells = [column[1:] for column in table.columns[1:]]
-    if _parse_cells(cells, comma=table.separator in ";\t") is None:
+    if _parse_numeric_cells(cells, comma=table.separator in ";\t") is None:
         return
     one, two = next(
         pair for pair in zip(side, above, strict=True) if len(set(pair)) > 1
@@ -148,7 +148,7 @@ def _reject_mismatched_names(
     )
 
 
-def _parse_cells(
+def _parse_numeric_cells(
     columns: list[list[str]], *, comma: bool
 ) -> NDArray[np.float64] | None:
     """Parse numeric cells; empty ones are zeros unless explicit zeros also occur."""

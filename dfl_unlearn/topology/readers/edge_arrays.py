@@ -142,7 +142,7 @@ def drop_self_loops(links: EdgeArrays, source: str, *, strict: bool) -> EdgeArra
         return links
     if strict:
         raise TopologyError(f"{source}: must have no self-loops, got {count}")
-    warn_user(
+    warn_ambiguous_input(
         f"{source}: dropped {count} self-loop{'s' if count > 1 else ''}; the mixing "
         "rule sets a peer's self-weight"
     )
@@ -238,7 +238,7 @@ def largest_component_vertices(links: EdgeArrays) -> NDArray[np.int64]:
     return np.flatnonzero(parts == biggest)
 
 
-def reorder_vertices(links: EdgeArrays, order: Sequence[int]) -> EdgeArrays:
+def renumbered_subgraph(links: EdgeArrays, order: Sequence[int]) -> EdgeArrays:
     """Return the subgraph of the listed vertices, renumbered in that order."""
     chosen = np.asarray(order, dtype=np.int64)
     place = np.full(links.n, -1, dtype=np.int64)
@@ -290,7 +290,7 @@ def format_edge(u: object, v: object, arrow: str = "\N{EN DASH}") -> str:
     return arrow.join(ends)
 
 
-def warn_user(text: str) -> None:
+def warn_ambiguous_input(text: str) -> None:
     """Warn about how an ambiguous input was interpreted."""
     warnings.warn(text, UserWarning, stacklevel=4)
 

@@ -18,22 +18,26 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.errors import TopologyError
-from dfl_unlearn.topology.readers import node_names
+from dfl_unlearn.topology.readers import node_name_order
 from dfl_unlearn.topology.readers.adjacency_list import parse_metis
 from dfl_unlearn.topology.readers.adjacency_matrix import try_parse_matrix
-from dfl_unlearn.topology.readers.edge_arrays import Attributes, EdgeArrays, warn_user
+from dfl_unlearn.topology.readers.edge_arrays import (
+    Attributes,
+    EdgeArrays,
+    warn_ambiguous_input,
+)
 from dfl_unlearn.topology.readers.edge_list_header import (
     NEEDED,
     EdgeColumns,
+    data_rows_and_column_roles,
     drop_single_count_lines,
     drop_size_line,
-    split_header,
 )
 from dfl_unlearn.topology.readers.text_table import (
     BLANKS,
     TextTable,
-    read_table,
     reject_line,
+    split_rows_and_columns,
 )
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
@@ -48,26 +52,26 @@ def read_edge_list(text: str, where: str, *, order: str, arcs: bool) -> EdgeArra
     ``order="file"`` sorts names naturally and reads ``1.0`` as 1. ``order="name"``
     keeps names verbatim and reads a first line ``4 5`` as an edge, as 0.1.0 did.
     """
-    table = read_table(text, where)
+    table = split_rows_and_columns(text, where)
     if not len(table.lines):
         return EdgeArrays(names=[], tails=_empty_indices(), heads=_empty_indices())
-    table, columns = split_header(table, where)
+    table, columns = data_rows_and_column_roles(table, where)
     if not columns.named:
         table = drop_single_count_lines(table, where)
         for read in (try_parse_matrix, _try_parse_metis) if order == "file" else ():
             if (found := read(table, where)) is not None:
                 return found
     kind = re.match(r"%\s*(sym|asym|bip)\b", " ".join(table.comments[:1]))
-    _check_rows(table, columns, where, timed=kind is not None)
+    _check_rows_are_edges(table, columns, where, timed=kind is not None)
     links = _table_to_edges(table, columns, where)
-    node_names.check_no_punctuation(links, where)
+    node_name_order.reject_other_edge_notations(links, where)
     if not columns.named and order == "file":
         links = drop_size_line(links, table, where)
         _reject_adjacency_list(links, table, where)
         _reject_tagged_lines(table, where)
     check_graph_size(links.n, len(links.tails), source=where)
     if order == "file":
-        links = _sort_vertices(links, where, comma=table.separator in ";\t")
+        links = _renumber_in_natural_order(links, where, comma=table.separator in ";\t")
     if kind is not None and kind[1] == "bip":
         raise TopologyError(
             f"{where}: must have one set of vertices, got a bipartite graph, whose "
@@ -83,7 +87,7 @@ def read_edge_list(text: str, where: str, *, order: str, arcs: bool) -> EdgeArra
 # --- rows -------------------------------------------------------------------------
 
 
-def _check_rows(
+def _check_rows_are_edges(
     table: TextTable, columns: EdgeColumns, where: str, *, timed: bool
 ) -> None:
     """Reject rows that are not edges; KONECT may add a timestamp column."""
@@ -114,7 +118,7 @@ def _reject_mixed_separators(table: TextTable, where: str) -> None:
     """Reject ``a<tab>b 2``, which may mean the vertex ``b 2`` or the weight 2."""
     tails, heads = table.columns
     words = [head.split() for head in heads]
-    if all(len(w) == 2 and node_names.is_number(w[1]) for w in words) and not any(
+    if all(len(w) == 2 and node_name_order.is_number(w[1]) for w in words) and not any(
         " " in tail for tail in tails
     ):
         reject_line(
@@ -240,7 +244,9 @@ def _try_parse_metis(table: TextTable, where: str) -> EdgeArrays | None:
             " ".join(first),
             "it can be both: save a METIS file as .graph, or delete this line",
         )
-    warn_user(f"{where}: read as a METIS file: each line has a vertex's neighbours")
+    warn_ambiguous_input(
+        f"{where}: read as a METIS file: each line has a vertex's neighbours"
+    )
     return found
 
 
@@ -250,7 +256,7 @@ def _reject_tagged_lines(table: TextTable, where: str) -> None:
         return
     tags = {text.lower() for text in set(table.columns[0])}
     numbered = len(table.columns) == 3 and all(
-        map(node_names.is_number, table.columns[1])
+        map(node_name_order.is_number, table.columns[1])
     )
     if numbered and tags <= _TAGS:
         reject_line(
@@ -284,13 +290,15 @@ def _reject_adjacency_list(links: EdgeArrays, table: TextTable, where: str) -> N
         )
 
 
-def _sort_vertices(links: EdgeArrays, where: str, *, comma: bool) -> EdgeArrays:
+def _renumber_in_natural_order(
+    links: EdgeArrays, where: str, *, comma: bool
+) -> EdgeArrays:
     """Renumber the vertices in the natural order of their names."""
     written = [
-        node_names.normalize_decimal_comma(str(name), comma=comma)
+        node_name_order.normalize_decimal_comma(str(name), comma=comma)
         for name in links.names
     ]
-    peers = node_names.canonical_names(list(dict.fromkeys(written)), where)
+    peers = node_name_order.canonical_names(list(dict.fromkeys(written)), where)
     place = {peer: k for k, peer in enumerate(dict.fromkeys(peers.values()))}
     codes = np.array([place[peers[name]] for name in written], dtype=np.int64)
     return replace(
@@ -310,7 +318,9 @@ def _infer_directedness(links: EdgeArrays, where: str, *, arcs: bool) -> EdgeArr
         and np.array_equal(distinct, np.sort(reverse))
     )
     if both:
-        warn_user(f"{where}: read as undirected: each edge is given in both directions")
+        warn_ambiguous_input(
+            f"{where}: read as undirected: each edge is given in both directions"
+        )
     return replace(links, directed=arcs or both)
 
 

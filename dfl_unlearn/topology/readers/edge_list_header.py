@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.readers.adjacency_matrix import try_parse_matrix
-from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, warn_user
-from dfl_unlearn.topology.readers.node_names import is_count, is_number
+from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, warn_ambiguous_input
+from dfl_unlearn.topology.readers.node_name_order import is_count, is_number
 from dfl_unlearn.topology.readers.text_table import BLANKS, TextTable, reject_line
 
 NEEDED = "'u v' or 'u v weight'"
@@ -44,7 +44,9 @@ class EdgeColumns:
     named: bool = False
 
 
-def split_header(table: TextTable, where: str) -> tuple[TextTable, EdgeColumns]:
+def data_rows_and_column_roles(
+    table: TextTable, where: str
+) -> tuple[TextTable, EdgeColumns]:
     """Return the rows below the header, and the roles of the columns."""
     for k in range(min(_MOST_TITLES, len(table.lines))):
         words = [re.sub(r"[\W_]+", "", field.lower()) for field in table.row(k)]
@@ -71,7 +73,7 @@ def split_header(table: TextTable, where: str) -> tuple[TextTable, EdgeColumns]:
     titles = int(np.argmax(table.widths > 1)) if (table.widths > 1).any() else 0
     if titles and titles == table.gap and table.separator != BLANKS:
         _warn_skipped_rows(table, titles, where)
-        return split_header(table.skip_rows(titles), where)
+        return data_rows_and_column_roles(table.skip_rows(titles), where)
     first = table.row(0)
     if len(first) in {2, 3} and len(table.lines) > 1:
         ends = itertools.chain(*(column[1:] for column in table.columns[:2]))
@@ -110,7 +112,9 @@ def _fields_are_vertices(table: TextTable, k: int, *ends: int) -> bool:
 def _warn_skipped_rows(table: TextTable, rows: int, where: str) -> None:
     shown = validate.safe_repr(" ".join(table.row(0)))
     more = f" and {rows - 1} more" if rows > 1 else ""
-    warn_user(f"{where}: line {table.lines[0]}: left out {shown}{more}: not an edge")
+    warn_ambiguous_input(
+        f"{where}: line {table.lines[0]}: left out {shown}{more}: not an edge"
+    )
 
 
 def _reject_wider_rows(table: TextTable, width: int, header: int, where: str) -> None:
@@ -139,8 +143,8 @@ def drop_size_line(links: EdgeArrays, table: TextTable, where: str) -> EdgeArray
     used[rest.tails] = used[rest.heads] = True
     known = [name for name, found in zip(links.names, used, strict=True) if found]
     n, rows = len(known), len(rest.tails)
-    numbered = _are_consecutive(known)
-    if not numbered and _are_consecutive(links.names):
+    numbered = _are_consecutive_integers(known)
+    if not numbered and _are_consecutive_integers(links.names):
         return links  # it supplies the vertex number that the other rows lack
     known_size = used[links.heads[0]]
     if counted == n and size in {rows, _count_distinct_edges(rest)}:
@@ -157,13 +161,13 @@ def drop_size_line(links: EdgeArrays, table: TextTable, where: str) -> EdgeArray
                 "it can be both: delete it if it holds counts, or put it below "
                 "another edge",
             )
-        warn_user(
+        warn_ambiguous_input(
             f"{where}: line {table.lines[0]}: left out {' '.join(first)!r}, which "
             f"counts {n} vertices and {size} edges"
         )
         return _drop_unused_vertices(rest, used)
     apart = not used[links.tails[0]] and not known_size
-    gap = numbered and not known_size and not _are_consecutive(links.names)
+    gap = numbered and not known_size and not _are_consecutive_integers(links.names)
     if (apart and size == rows and counted > n) or (counted == n and gap):
         reject_line(
             where,
@@ -173,7 +177,7 @@ def drop_size_line(links: EdgeArrays, table: TextTable, where: str) -> EdgeArray
             "correct or delete it, or put it below another edge",
         )
     if size == rows and counted > n and numbered and not used[links.tails[0]]:
-        warn_user(
+        warn_ambiguous_input(
             f"{where}: line {table.lines[0]}: read {' '.join(first)!r} as an edge; if "
             f"it counts {counted} vertices, some isolated, and {size} edges, delete it"
         )
@@ -192,7 +196,7 @@ def _listed_in_both_directions(links: EdgeArrays, rest: EdgeArrays) -> bool:
     return np.array_equal(keys, np.sort(rest.heads * links.n + rest.tails))
 
 
-def _are_consecutive(names: Sequence[Hashable]) -> bool:
+def _are_consecutive_integers(names: Sequence[Hashable]) -> bool:
     """Return whether the names are consecutive integers from 0 or 1."""
     known, n = set(names), len(names)
     return known in ({str(k) for k in range(n)}, {str(k + 1) for k in range(n)})
@@ -223,7 +227,7 @@ def drop_single_count_lines(table: TextTable, where: str) -> TextTable:
                 count,
                 "correct or delete it",
             )
-        warn_user(
+        warn_ambiguous_input(
             f"{where}: line {table.lines[k]}: left out {count}, which counts the rest"
         )
     return rest

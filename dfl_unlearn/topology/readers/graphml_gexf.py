@@ -49,7 +49,7 @@ _WIDER = {
 }
 
 
-def decode_xml(data: bytes, where: str) -> bytes:
+def reencode_xml_as_utf8(data: bytes, where: str) -> bytes:
     """Re-encode an XML document as UTF-8 and strip its declaration."""
     declared = None if detect_bom(data) else _DECLARED.match(data)
     name = declared[1].decode().lower() if declared else "utf-8"
@@ -121,7 +121,7 @@ def read_gexf(data: bytes, where: str) -> nx.Graph:
 def _read_xml_graph(
     data: bytes, where: str, kind: str, read: Callable[[io.BytesIO], nx.Graph]
 ) -> nx.Graph:
-    text = decode_xml(data, where)
+    text = reencode_xml_as_utf8(data, where)
     scan = _XmlValidator(where, kind)
     scan.scan(text)
     try:

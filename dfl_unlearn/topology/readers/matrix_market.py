@@ -15,11 +15,11 @@ import numpy as np
 from scipy.sparse import coo_array
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import DENSE_PEERS, check_limit
+from dfl_unlearn._core.run_size_limits import DENSE_PEERS, check_limit
 from dfl_unlearn.errors import InputFileError, TopologyError
 from dfl_unlearn.topology.readers.adjacency_matrix import edges_from_matrix
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
-from dfl_unlearn.topology.readers.node_names import is_count
+from dfl_unlearn.topology.readers.node_name_order import is_count
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
 _HEAD = re.compile(

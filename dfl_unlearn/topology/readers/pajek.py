@@ -23,7 +23,7 @@ from dfl_unlearn.topology.readers.graphml_gexf import (
     reject_undeclared_node,
     try_parse_float,
 )
-from dfl_unlearn.topology.readers.node_names import is_count
+from dfl_unlearn.topology.readers.node_name_order import is_count
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
 _WORD = re.compile(r'"([^"]*)"|(\S+)')

@@ -78,7 +78,7 @@ class TextTable:
         )
 
 
-def read_table(text: str, where: str) -> TextTable:
+def split_rows_and_columns(text: str, where: str) -> TextTable:
     """Split a text into rows and columns."""
     text = text.replace("\r\n", "\n").replace("\r", "\n").rstrip() + "\n"
     return (
@@ -196,7 +196,7 @@ def _parse_general(text: str, where: str) -> TextTable:
     lines: list[tuple[int, str]] = []
     comments: list[str] = []
     separator, gap = "", 0
-    for number, line in _logical_lines(text, where):
+    for number, line in _lines_joined_across_quotes(text, where):
         plain = line.strip()
         if not plain:
             gap = gap or len(lines)
@@ -209,7 +209,7 @@ def _parse_general(text: str, where: str) -> TextTable:
             separator = plain[4]  # for Excel
         else:
             lines.append((number, line))
-    bodies, extras = _split_off_braces([line for _, line in lines])
+    bodies, extras = _split_off_edge_attributes([line for _, line in lines])
     if bodies and all(map(_TUPLE.fullmatch, bodies)):  # as Python prints them
         bodies = [_TUPLE.sub(r"\1", body).replace("'", '"') for body in bodies]
     separator = separator or _detect_separator(bodies)
@@ -239,7 +239,7 @@ def _parse_general(text: str, where: str) -> TextTable:
     )
 
 
-def _logical_lines(text: str, where: str) -> list[tuple[int, str]]:
+def _lines_joined_across_quotes(text: str, where: str) -> list[tuple[int, str]]:
     """Return numbered lines, joining those that a quoted string spans."""
     lines = list(enumerate(text.split("\n"), start=1))
     if '"' not in text:
@@ -265,7 +265,7 @@ def _logical_lines(text: str, where: str) -> list[tuple[int, str]]:
     return joined
 
 
-def _split_off_braces(lines: list[str]) -> tuple[list[str], dict[int, str]]:
+def _split_off_edge_attributes(lines: list[str]) -> tuple[list[str], dict[int, str]]:
     """Split off the attributes that NetworkX writes in braces after an edge."""
     bodies, extras = list(lines), {}
     for k, line in enumerate(lines):

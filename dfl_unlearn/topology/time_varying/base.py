@@ -14,12 +14,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import PEERS
+from dfl_unlearn._core.run_size_limits import PEERS
 from dfl_unlearn.errors import InvalidArgumentError, TopologyError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import Stochastic
-from dfl_unlearn.topology.time_varying.snapshot import (
+from dfl_unlearn.topology.time_varying.round_topology import (
     Network,
     as_edge_array,
     is_directed_input,
@@ -86,7 +86,7 @@ class ChangingNetwork(ABC):
         """Return the topology of gossip round ``t``."""
         validate.integer(t=t, at_least=0)
         self._check_peer_count_set()
-        turn, recent = self._topology_index(t), self._topology_cache
+        turn, recent = self._topology_cache_key(t), self._topology_cache
         if turn not in recent:
             found = self._validate_topology(self.network(t), t)
             room = min(2 + _KEPT_ENTRIES // found.weights.nnz, _KEPT_ROUNDS)
@@ -95,7 +95,7 @@ class ChangingNetwork(ABC):
             recent[turn] = found
         return recent[turn]
 
-    def _topology_index(self, t: int) -> int:
+    def _topology_cache_key(self, t: int) -> int:
         """Return a cache key that only rounds with the same topology share."""
         return t
 

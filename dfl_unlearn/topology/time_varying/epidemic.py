@@ -26,7 +26,10 @@ from dfl_unlearn.topology.time_varying.base import (
     RandomNetwork,
     version_stable_permutation,
 )
-from dfl_unlearn.topology.time_varying.snapshot import Pairs, topology_from_weights
+from dfl_unlearn.topology.time_varying.round_topology import (
+    Pairs,
+    topology_from_mixing_matrix,
+)
 
 _SWITCHES = 8  # average number of switches per edge
 
@@ -110,7 +113,7 @@ class EpidemicLocal(_EpidemicBase):
         senders = np.tile(np.arange(n), len(ahead))
         takers = (senders + ahead.ravel()) % n
         shares = 1.0 / np.bincount(takers)[takers]
-        return topology_from_weights(
+        return topology_from_mixing_matrix(
             csr_array((shares, (takers, senders)), shape=(n, n)), "row"
         )
 
@@ -132,11 +135,11 @@ def _random_regular_edges(n: int, degree: int, draws: np.random.Generator) -> Pa
     edges = np.column_stack([peer, (peer + jump) % n])
     if degree > 1:
         for _ in range(round(_SWITCHES / (1 - degree / n) ** 2)):
-            edges = _switch_edges(edges, n, draws)
+            edges = _double_edge_swap(edges, n, draws)
     return np.asarray(version_stable_permutation(n, draws)[edges])
 
 
-def _switch_edges(edges: Pairs, n: int, draws: np.random.Generator) -> Pairs:
+def _double_edge_swap(edges: Pairs, n: int, draws: np.random.Generator) -> Pairs:
     """Pair up edges and replace a-b, c-d by a-d, c-b if the graph stays simple."""
     count, half = len(edges), len(edges) // 2
     edges = edges[version_stable_permutation(count, draws)]

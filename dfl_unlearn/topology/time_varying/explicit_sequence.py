@@ -17,7 +17,7 @@ from scipy.sparse import coo_array, csr_array
 from scipy.sparse.csgraph import connected_components
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import (
+from dfl_unlearn._core.run_size_limits import (
     EDGES,
     MAX_ROUNDS,
     PEERS,
@@ -29,12 +29,12 @@ from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.topology.mixing import Stochastic
 from dfl_unlearn.topology.schedules import Constant, TopologySequence, schedules
 from dfl_unlearn.topology.time_varying.base import ChangingNetwork
-from dfl_unlearn.topology.time_varying.snapshot import (
+from dfl_unlearn.topology.time_varying.round_topology import (
     Network,
     as_edge_array,
     is_directed_input,
     topology_from_edges,
-    topology_from_weights,
+    topology_from_mixing_matrix,
 )
 
 _log = logging.getLogger(__name__)
@@ -85,7 +85,7 @@ class ListedNetworks(ChangingNetwork):
         for k in self.order or ():
             validate.integer(order=k, at_least=0, at_most=len(self.networks) - 1)
         check_limit(_ROWS, self.n * len(self.networks), "networks")
-        if self.n and {"row", "column"} <= self._kinds_and_components[0]:
+        if self.n and {"row", "column"} <= self._stochasticity_and_components[0]:
             raise InvalidMixingMatrixError(
                 "networks: must all have rows or all have columns that sum to 1, got "
                 "some of each; use one mixing rule"
@@ -118,11 +118,11 @@ class ListedNetworks(ChangingNetwork):
     @property
     def stochastic(self) -> Stochastic:
         """Whether every round's weights are doubly, row or column stochastic."""
-        return next(iter(self._kinds_and_components[0] - {"doubly"}), "doubly")
+        return next(iter(self._stochasticity_and_components[0] - {"doubly"}), "doubly")
 
     def network(self, t: int) -> Topology:
         """Return the topology of round ``t``."""
-        return self._parse_topology(self._topology_index(t))
+        return self._parse_topology(self._topology_cache_key(t))
 
     def check_training(self, rounds: int) -> None:
         """Reject more rounds than are listed; warn if the union is disconnected."""
@@ -132,7 +132,7 @@ class ListedNetworks(ChangingNetwork):
                 f"listed, got {rounds}; start a run with "
                 f"schedule=ListedNetworks.of(function, rounds={rounds})"
             )
-        if (parts := self._kinds_and_components[1]) > 1:
+        if (parts := self._stochasticity_and_components[1]) > 1:
             _log.warning(
                 "schedule: the union of its topologies splits the %d peers into %d "
                 "components, which will not reach consensus",
@@ -147,12 +147,12 @@ class ListedNetworks(ChangingNetwork):
             f"ListedNetworks(n={self.n}, {len(self.networks)} networks, {digest:.32})"
         )
 
-    def _topology_index(self, t: int) -> int:
+    def _topology_cache_key(self, t: int) -> int:
         order = self.order or range(len(self.networks))
         return order[t % len(order)]
 
     @cached_property
-    def _kinds_and_components(self) -> tuple[set[Stochastic], int]:
+    def _stochasticity_and_components(self) -> tuple[set[Stochastic], int]:
         """The kinds of stochasticity used, and the component count of the union."""
         self._check_peer_count_set()
         kinds, union = set(), csr_array((self.n, self.n))
@@ -183,7 +183,7 @@ class ListedNetworks(ChangingNetwork):
         senders, takers = zip(*arcs, strict=True)
         weights = csr_array((list(arcs.values()), (takers, senders)), shape=(n, n))
         try:
-            return topology_from_weights(weights)
+            return topology_from_mixing_matrix(weights)
         except InvalidMixingMatrixError as error:
             raise InvalidMixingMatrixError(f"{where}: {error}") from error
 

@@ -30,7 +30,7 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.topology.simple_graph import check_graph_size
 from dfl_unlearn.topology.time_varying.base import ChangingNetwork
-from dfl_unlearn.topology.time_varying.snapshot import topology_from_weights
+from dfl_unlearn.topology.time_varying.round_topology import topology_from_mixing_matrix
 
 
 @schedules.register("base-graph")
@@ -68,16 +68,18 @@ class BaseGraph(ChangingNetwork):
 
     def network(self, t: int) -> Topology:
         """Return the topology of round ``t``, with symmetric weights."""
-        return topology_from_weights(self._mixing_matrices[self._topology_index(t)])
+        return topology_from_mixing_matrix(
+            self._mixing_matrices[self._topology_cache_key(t)]
+        )
 
-    def _topology_index(self, t: int) -> int:
+    def _topology_cache_key(self, t: int) -> int:
         return t % self.period
 
     @cached_property
     def _mixing_matrices(self) -> list[csr_array]:
         self._check_peer_count_set()
         n, base = self.n, min(self.degree + 1, self.n)
-        smooth = math.prod(_grid_sides(n, base))
+        smooth = math.prod(_greedy_factors(n, base))
         if smooth == n:
             return _mixing_matrices_by_factors(n, base)
         rest = n // smooth
@@ -92,10 +94,10 @@ class BaseGraph(ChangingNetwork):
         return min(factored, _mixing_matrices_by_digits(n, base), key=len)
 
 
-def _grid_sides(n: int, base: int) -> list[int]:
+def _greedy_factors(n: int, base: int) -> list[int]:
     """Return factors of n of at most ``base``, chosen greedily from the largest."""
     side = next((side for side in range(base, 1, -1) if n % side == 0), None)
-    return [] if side is None else [side, *_grid_sides(n // side, base)]
+    return [] if side is None else [side, *_greedy_factors(n // side, base)]
 
 
 def _averaging_matrix(n: int) -> csr_array:
@@ -111,7 +113,7 @@ def _mix_along_axis(weights: csr_array, *, outer: int = 1, inner: int = 1) -> cs
 def _mixing_matrices_by_factors(n: int, base: int) -> list[csr_array]:
     """Return the mixing matrices that average n peers if n has only small factors."""
     rounds, inner = [], 1
-    for side in _grid_sides(n, base):
+    for side in _greedy_factors(n, base):
         rounds.append(
             _mix_along_axis(
                 _averaging_matrix(side), outer=n // (inner * side), inner=inner

@@ -11,7 +11,7 @@ from typing import Self
 
 import numpy as np
 
-from dfl_unlearn._core.limits import PEERS
+from dfl_unlearn._core.run_size_limits import PEERS
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.schedules import schedules
@@ -20,7 +20,7 @@ from dfl_unlearn.topology.time_varying.base import (
     RandomNetwork,
     version_stable_permutation,
 )
-from dfl_unlearn.topology.time_varying.snapshot import (
+from dfl_unlearn.topology.time_varying.round_topology import (
     Pairs,
     as_edge_array,
     topology_from_edges,

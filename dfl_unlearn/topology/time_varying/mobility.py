@@ -15,11 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.topology.simple_graph import check_graph_size
 from dfl_unlearn.topology.time_varying.base import RandomNetwork
-from dfl_unlearn.topology.time_varying.snapshot import Pairs
+from dfl_unlearn.topology.time_varying.round_topology import Pairs
 
 
 @schedules.register("mobility")

@@ -106,7 +106,7 @@ def total_privacy_loss(
     return epsilon, delta
 
 
-def is_uncovered_adaptive(
+def is_adaptive_not_covered_by_dp(
     request: ForgetRequest, assumptions: Sequence[Assumption]
 ) -> bool:
     """Return whether the request is adaptive and private training does not cover it."""

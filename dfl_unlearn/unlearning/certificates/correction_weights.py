@@ -21,7 +21,7 @@ from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_violation
+from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.errors import MissingRecordError, UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import (
     DiagonalFisher,
@@ -42,7 +42,7 @@ def check_influence_weights(how: InfluenceWeights, run: TrainedRun, owner: int) 
     """Reject a rule that the run does not support, without costly computation."""
     if how == "resolvent":
         if (
-            theory_violation(run, despite=("averaging",))
+            why_dsgd_theory_fails(run, despite=("averaging",))
             or run.topology.stochastic != "doubly"
         ):
             raise UnsupportedRequestError(
@@ -85,7 +85,7 @@ def correction_weights(
         return np.ones(n)
     if how == "resolvent":
         local = run.config.local
-        h = mean_curvature(objective, theta, rng, request) + local.weight_decay
+        h = mean_fisher_diagonal(objective, theta, rng, request) + local.weight_decay
         rate = local.rate(run.config.rounds - 1, run.config.rounds)
         steps = float(local.per_round(run.data.sizes).mean())
         if not 0 < rate * h < 1:
@@ -120,7 +120,7 @@ def correction_weights(
     return response @ mean / square if square > 0 else np.ones(n)
 
 
-def mean_curvature(
+def mean_fisher_diagonal(
     objective: Objective, theta: Tensor, rng: RngTree, request: ForgetRequest
 ) -> float:
     """Return the mean diagonal of the Fisher information at ``theta``, including l2.

@@ -6,7 +6,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.unlearning.certificates.shared_assumptions import exposure_of
+from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 
 certify_without_noise = partial(
     certify,
@@ -38,7 +38,7 @@ def certify_exact(
         scope="joint",
         assumptions=assumptions,
         observers=("public",),
-        exposure=(*exposure_of(run, request), *exposure),
+        exposure=(*pre_request_exposure(run, request), *exposure),
         notes=notes,
         adaptive=request.adaptive,
     )

@@ -45,7 +45,7 @@ def requests_with_seeded_noise(ledger: PrivacyLedger) -> tuple[str, ...]:
     return tuple(found)
 
 
-def check_noise_not_mixed(run: TrainedRun, request: ForgetRequest) -> None:
+def reject_secure_after_seeded(run: TrainedRun, request: ForgetRequest) -> None:
     """Reject secure noise after noise that can be recomputed from the seed."""
     earlier = requests_with_seeded_noise(run.ledger)
     if earlier:

@@ -18,21 +18,21 @@ from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.tracing.light_cone import one_hop_a_round
+from dfl_unlearn.tracing.light_cone import at_most_one_hop_per_round
 
 
-def owners_of(request: ForgetRequest) -> tuple[str, ...]:
+def owner_ledger_names(request: ForgetRequest) -> tuple[str, ...]:
     """Return the ledger names of the peers that own the forget set."""
     return tuple(f"peer:{i}" for i in request.peers)
 
 
-def observers_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+def release_recipients(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
     """Return the recipients of a release: all non-owner peers and the public."""
     others = (i for i in range(run.topology.n) if i not in request.peers)
     return (*(f"peer:{i}" for i in others), "public")
 
 
-def check_budget(
+def check_privacy_budget(
     run: TrainedRun,
     request: ForgetRequest,
     mechanisms: Iterable[Mechanism],
@@ -43,21 +43,23 @@ def check_budget(
     for mechanism in mechanisms:
         trial.charge_owners(
             request.request_id,
-            owners_of(request),
-            observers_of(run, request),
+            owner_ledger_names(request),
+            release_recipients(run, request),
             mechanism,
             scope=scope,
         )
 
 
-def covered_observers(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+def observers_without_prior_view(
+    run: TrainedRun, request: ForgetRequest
+) -> tuple[str, ...]:
     """Return the observers of later messages who hold nothing from before.
 
     These are the peers that the owners' data never influenced, and the public, i.e.
     anyone who starts listening at the request. A peer that holds a pre-request model
     is never included.
     """
-    rounds = training_rounds(run)
+    rounds = pre_request_training_rounds(run)
     if rounds == 0:
         return ("public",)
     held = {*request.peers, *_influenced_peers(run, request.peers, rounds)}
@@ -65,20 +67,20 @@ def covered_observers(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...
     return (*(f"peer:{i}" for i in others), "public")
 
 
-def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+def pre_request_exposure(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
     """Return a certificate's ``exposure``: pre-request information it cannot cover.
 
     The lines state who received how many of the owners' training messages, and who
     can compare a pre-request model with a later one.
     """
-    rounds = training_rounds(run)
+    rounds = pre_request_training_rounds(run)
     if rounds == 0:
         return (
             "messages sent before the request are unknown: the models were trained "
             "elsewhere",
         )
     known = training_messages_by_owner(
-        run.topology, run.config, owners_of(request), rounds
+        run.topology, run.config, owner_ledger_names(request), rounds
     )
     parts = []
     if known is None:
@@ -163,7 +165,7 @@ def _influenced_peers(run: TrainedRun, owners: Sequence[int], rounds: int) -> li
     n = run.topology.n
     # An earlier request may have sent a function of these samples to every peer.
     changed = run.topology.left or run.carried_out
-    if rounds >= n - 1 or changed or not one_hop_a_round(run.config):
+    if rounds >= n - 1 or changed or not at_most_one_hop_per_round(run.config):
         return [i for i in range(n) if len(owners) > 1 or i not in owners]
     found = np.zeros(n, dtype=np.bool_)
     for owner in owners:
@@ -175,7 +177,7 @@ def _influenced_peers(run: TrainedRun, owners: Sequence[int], rounds: int) -> li
     return [int(i) for i in np.flatnonzero(found)]
 
 
-def training_rounds(run: TrainedRun) -> int:
+def pre_request_training_rounds(run: TrainedRun) -> int:
     """Return the number of training rounds, excluding those after requests."""
     return min(run.state.round, run.config.rounds)
 
@@ -189,7 +191,7 @@ def format_peers(peers: Sequence[int]) -> str:
     return f"peers {peers[0]}, {peers[1]}, … {peers[-1]} ({len(peers)})"
 
 
-def convexity_assumptions(model: FlatModel) -> list[Assumption]:
+def strong_convexity_assumptions(model: FlatModel) -> list[Assumption]:
     """Return the two assumptions of a strongly convex objective, held or not."""
     return [
         Assumption(
@@ -221,7 +223,7 @@ def stacked_convexity_assumption(run: TrainedRun) -> Assumption:
     )
 
 
-def gossip_average_notes(
+def scaled_broadcast_notes(
     run: TrainedRun, source: int, how: Dissemination, what: str
 ) -> tuple[str, ...]:
     """Return the certificate note for peers that receive multiples of a broadcast."""

@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import InvalidHyperparameterError
@@ -88,7 +88,7 @@ class BoundaryShrink:
         if work.spent():
             return work.outcome(notes=[CUT])
         low, high = input_range(task.forget.inputs)
-        moved = self._adversarial_inputs(work, task.forget, low, high)
+        moved = self._fgsm_examples(work, task.forget, low, high)
         with torch.no_grad():
             scores = task.model.predict(task.params, moved)
             if self.target == "other":
@@ -114,11 +114,11 @@ class BoundaryShrink:
             trace={"forget_loss": losses}, info={"relabelled_share": changed}
         )
 
-    def _adversarial_inputs(
+    def _fgsm_examples(
         self, work: LocalWork, data: TensorBatch, low: float, high: float
     ) -> Tensor:
         """Return FGSM adversarial examples: one signed gradient step on the inputs."""
-        x = as_features(data.inputs, work.flat.dtype).detach().requires_grad_()
+        x = as_float_inputs(data.inputs, work.flat.dtype).detach().requires_grad_()
         loss = functional.cross_entropy(work.logits(x), data.labels, reduction="sum")
         work.sample_gradients += len(data)
         (slope,) = torch.autograd.grad(loss, x)

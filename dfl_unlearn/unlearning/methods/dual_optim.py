@@ -31,6 +31,11 @@ from dfl_unlearn.unlearning.methods.dual_optimizer import (
     StateType,
     check_moment_sharing,
 )
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import (
+    StepOptimizers,
+    TwoObjectiveMethod,
+    alternate_forget_retain_steps,
+)
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -41,11 +46,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     uses_of,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.two_objectives import (
-    StepOptimizers,
-    TwoObjectiveMethod,
-    run_alternating_steps,
-)
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 ROUNDING = 17
@@ -147,7 +147,7 @@ class DualOptim:
             forget_rate=self.forget_optimizer.learning_rate,
             retain_rate=self.retain_optimizer.learning_rate,
         )
-        return run_alternating_steps(work, aims, steppers)
+        return alternate_forget_retain_steps(work, aims, steppers)
 
     @property
     def _needs_decoupled_adam(self) -> bool:

@@ -291,7 +291,7 @@ def shared_momentum_variance(momentum: float, iterations: int) -> float:
     References:
         Zhong, Luo and Liu (2025), Theorem 3.5 (the inequality).
     """
-    return _variance(momentum, iterations, steps=2)
+    return _single_buffer_variance(momentum, iterations, steps=2)
 
 
 def dual_momentum_variance(momentum: float, iterations: int) -> float:
@@ -300,10 +300,10 @@ def dual_momentum_variance(momentum: float, iterations: int) -> float:
     :math:`2 \sum_{i=0}^{T-1} A_i^2`, with the arguments of
     ``shared_momentum_variance``.
     """
-    return 2 * _variance(momentum, iterations, steps=1)
+    return 2 * _single_buffer_variance(momentum, iterations, steps=1)
 
 
-def _variance(momentum: float, iterations: int, *, steps: int) -> float:
+def _single_buffer_variance(momentum: float, iterations: int, *, steps: int) -> float:
     """Return the variance under one buffer that takes ``steps`` steps per iteration."""
     validate.number(momentum=momentum, at_least=0, below=1)
     validate.integer(iterations=iterations, at_least=0)

@@ -68,7 +68,7 @@ class FisherForgetting:
         fisher = mean_squared_gradients(work, task.retain, labels="model")
         if fisher is None:
             return work.outcome(notes=[CUT])
-        mean, variance = self._noise_distribution(task, fisher)
+        mean, variance = self._weight_mean_and_variance(task, fisher)
         noise = rng.normal(
             (task.model.size,),
             "method",
@@ -81,7 +81,7 @@ class FisherForgetting:
             info={"mean_noise_std": float(variance.sqrt().mean())},
         )
 
-    def _noise_distribution(
+    def _weight_mean_and_variance(
         self, task: LocalTask[TensorBatch], fisher: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Return mean and variance of every weight, shape ``(P,)`` float64."""

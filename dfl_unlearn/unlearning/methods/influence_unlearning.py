@@ -28,13 +28,16 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient, woodbury
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import (
+    conjugate_gradient,
+    woodbury_solve,
+)
 from dfl_unlearn.models.curvature.objective_and_operators import (
     EmpiricalFisher,
     HessianOperator,
     LinearOperator,
     Objective,
-    sample_gradients,
+    iter_per_sample_gradients,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
@@ -118,7 +121,7 @@ class InfluenceUnlearning:
             if dense:
                 weights = torch.full((n - m,), 1 / (n - m), dtype=torch.float64)
                 damping = self.damping + task.model.l2
-                step = woodbury(each, weights, v, damping=damping)
+                step = woodbury_solve(each, weights, v, damping=damping)
                 iterations = 0
             else:
                 solution = conjugate_gradient(
@@ -182,7 +185,7 @@ def _mean_objective(task: LocalTask[TensorBatch], data: TensorBatch) -> Objectiv
 def _per_sample_gradients(work: LocalWork, data: TensorBatch) -> Iterator[Tensor]:
     """Yield per-sample gradients of the data term in chunks, ``(B, P)``."""
     objective = _mean_objective(work.task, data)
-    for part, _ in sample_gradients(objective, work.params.double(), "data"):
+    for part, _ in iter_per_sample_gradients(objective, work.params.double(), "data"):
         if work.spent():
             raise _BudgetSpentError
         work.sample_gradients += len(part)

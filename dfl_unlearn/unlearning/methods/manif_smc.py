@@ -48,16 +48,16 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.manifold import (
+from dfl_unlearn.unlearning.methods.mode_connectivity import (
+    fit_bezier_control_point,
+    quadratic_bezier_point,
+)
+from dfl_unlearn.unlearning.methods.representation_geometry import (
+    cosine_nearest_neighbours,
     l2_normalize,
-    nearest_neighbours,
     squared_distance,
     triplet_gap,
     triplet_loss,
-)
-from dfl_unlearn.unlearning.methods.mode_connectivity import (
-    bezier,
-    fit_bezier_control_point,
 )
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -210,7 +210,7 @@ class _ManifSmcRun:
         before = self.embed(task.params)
         gone = _apply_in_chunks(before, self.gone)
         self.kept_before = _apply_in_chunks(before, self.kept.inputs)
-        self.near = nearest_neighbours(gone, self.kept_before, method.neighbours)
+        self.near = cosine_nearest_neighbours(gone, self.kept_before, method.neighbours)
         self.centre = self.kept_before[self.near].mean(1)
         self.own = gone if method.own_centroid == "sample" else self.class_means(gone)
         self.chosen = self.near[:, 0]
@@ -360,7 +360,7 @@ class _ManifSmcRun:
             steps=method.w_steps,
         )
         self.margin_gradients += self.work.sample_gradients - before
-        return bezier(current, control, self.task.params, method.t)
+        return quadratic_bezier_point(current, control, self.task.params, method.t)
 
 
 @torch.no_grad()

@@ -9,7 +9,9 @@ from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
-def bezier(start: Tensor, control: Tensor, end: Tensor, t: float) -> Tensor:
+def quadratic_bezier_point(
+    start: Tensor, control: Tensor, end: Tensor, t: float
+) -> Tensor:
     """Return a point of the quadratic Bezier curve.
 
     ``(1-t)^2 start + 2t(1-t) control + t^2 end``: ``start`` at 0 and ``end`` at 1; a
@@ -40,7 +42,7 @@ def fit_bezier_control_point(
     for _ in range(steps):
         if work.spent():
             break
-        value = loss(bezier(start, moved, end, t))
+        value = loss(quadratic_bezier_point(start, moved, end, t))
         work.sample_gradients += rows
         (moved.grad,) = torch.autograd.grad(value, [moved])
         steps_of.step()

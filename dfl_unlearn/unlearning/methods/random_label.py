@@ -18,6 +18,13 @@ from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import (
+    EpochSchedule,
+    LrSchedule,
+    Objectives,
+    check_two_objective_settings,
+    run_with_shared_optimizer,
+)
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -25,13 +32,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.two_objectives import (
-    EpochSchedule,
-    LrSchedule,
-    Objectives,
-    check_two_objective_settings,
-    run_with_shared_optimizer,
-)
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 LABELS = 16

@@ -30,7 +30,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.single_model.training import (
+from dfl_unlearn.unlearning.single_model.train_from_scratch import (
     TrainingRecipe,
     repeat_training,
     steps_per_epoch,

@@ -23,6 +23,11 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.random_label import RandomLabel
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import (
+    LrSchedule,
+    Objectives,
+    run_with_shared_optimizer,
+)
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -30,11 +35,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.two_objectives import (
-    LrSchedule,
-    Objectives,
-    run_with_shared_optimizer,
-)
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 Score = Literal["forget", "difference"]

@@ -31,6 +31,13 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, RowKind
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import (
+    EpochSchedule,
+    LrSchedule,
+    Objectives,
+    check_two_objective_settings,
+    run_with_shared_optimizer,
+)
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -38,13 +45,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.two_objectives import (
-    EpochSchedule,
-    LrSchedule,
-    Objectives,
-    check_two_objective_settings,
-    run_with_shared_optimizer,
-)
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 HOLDOUT = 16

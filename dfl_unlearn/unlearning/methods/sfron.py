@@ -32,14 +32,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.single_model.interface import (
-    LocalOutcome,
-    LocalTask,
-    TaskPart,
-    methods,
-)
-from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.two_objectives import (
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import (
     InterleavedSchedule,
     LrSchedule,
     Objectives,
@@ -47,6 +40,13 @@ from dfl_unlearn.unlearning.single_model.two_objectives import (
     cosine_decay,
     run_with_shared_optimizer,
 )
+from dfl_unlearn.unlearning.single_model.interface import (
+    LocalOutcome,
+    LocalTask,
+    TaskPart,
+    methods,
+)
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 FISHER_FLOOR = 1e-15
@@ -128,7 +128,7 @@ class SfRon:
         mask = ratio >= self.threshold
 
         def forget_loss(batch: TensorBatch, progress: float) -> Tensor:
-            weighted = adaptive_loss(work.losses(batch), self.weight_power)
+            weighted = inverse_loss_weighted_mean(work.losses(batch), self.weight_power)
             return -self.alpha * cosine_decay(progress) * weighted
 
         return Objectives(
@@ -153,7 +153,7 @@ class SfRon:
         return run_with_shared_optimizer(self, task, rng)
 
 
-def adaptive_loss(losses: Tensor, power: float) -> Tensor:
+def inverse_loss_weighted_mean(losses: Tensor, power: float) -> Tensor:
     """Return the mean of losses ``(B,)`` weighted by ``l^-power``.
 
     The weights are detached; ``power=0`` gives the plain mean.

@@ -51,7 +51,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.single_model.training import TrainingRecipe, train
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe, train
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 COVERS = "SISA ensemble (personal state) and the mean of its members' parameters"
@@ -104,7 +104,7 @@ class Sisa:
         if same is not None:
             return replace(same, personal=dict(task.companions))
         assert task.retain is not None
-        return self._train_stages(task, rng, task.retain, task.retain_rows)
+        return self._train_outdated_stages(task, rng, task.retain, task.retain_rows)
 
     def train(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Train the ensemble on all samples of a task, including its forget set.
@@ -126,10 +126,10 @@ class Sisa:
             torch.cat([task.forget.inputs, task.retain.inputs])[rows],
             torch.cat([task.forget.labels, task.retain.labels])[rows],
         )
-        outcome = self._train_stages(task, rng, data, places[order])
+        outcome = self._train_outdated_stages(task, rng, data, places[order])
         return replace(outcome, certificate=None)
 
-    def _train_stages(
+    def _train_outdated_stages(
         self,
         task: LocalTask[TensorBatch],
         rng: RngTree,
@@ -157,7 +157,7 @@ class Sisa:
                 TensorBatch(data.inputs[rows], data.labels[rows]),
                 epochs=self.stage_epochs,
                 passes=passes,
-                order=partial(_epoch_generator, draws),
+                order=partial(_epoch_shuffle_rng, draws),
             )
             if not finished:
                 break
@@ -167,7 +167,7 @@ class Sisa:
             "sisa-states": states,
             "sisa-done": done,
             "sisa-rows": torch.from_numpy(places.copy()),
-            "sisa-fields": self._fingerprint(),
+            "sisa-fields": self._hyperparameter_hash(),
         }
         members = SisaEnsemble.of(task.model, personal).members
         return work.outcome(
@@ -219,7 +219,7 @@ class Sisa:
             return False
         states, done, rows = (kept[f"sisa-{n}"] for n in ("states", "done", "rows"))
         return (
-            torch.equal(kept["sisa-fields"], self._fingerprint())
+            torch.equal(kept["sisa-fields"], self._hyperparameter_hash())
             and states.shape == (self.shards, self.slices + 1, task.model.size)
             and states.dtype == task.params.dtype
             and bool(states.isfinite().all())
@@ -230,7 +230,7 @@ class Sisa:
             and bool((rows >= 0).all())
         )
 
-    def _fingerprint(self) -> Tensor:
+    def _hyperparameter_hash(self) -> Tensor:
         """Return a hash of the hyperparameters, shape ``(1,)``."""
         digest = sha256(repr(self).encode()).digest()
         return torch.tensor([int.from_bytes(digest[:8], signed=True)])
@@ -258,7 +258,7 @@ class Sisa:
         return replace(certificate, covers=(COVERS,))
 
 
-def _epoch_generator(draws: RngTree, epoch: int) -> torch.Generator:
+def _epoch_shuffle_rng(draws: RngTree, epoch: int) -> torch.Generator:
     """Return the generator of one epoch's order, independent of the request."""
     return draws.torch("method", round=epoch)
 

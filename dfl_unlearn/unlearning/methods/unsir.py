@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import InvalidHyperparameterError
@@ -98,7 +98,7 @@ class Unsir:
         order = torch.randperm(task.retain_size, generator=generator)
         rows = order[: self.retain_rows]
         kept = TensorBatch(
-            as_features(task.retain.inputs[rows], work.flat.dtype),
+            as_float_inputs(task.retain.inputs[rows], work.flat.dtype),
             task.retain.labels[rows],
         )
         noise, noise_losses = self._learn_noise(work, kept.inputs.shape[1:], generator)

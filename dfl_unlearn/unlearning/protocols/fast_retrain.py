@@ -17,7 +17,7 @@ from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.rounds.least_squares import solve_ridge
+from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
@@ -25,16 +25,18 @@ from dfl_unlearn.errors import (
     NumericalError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.models.curvature.stored.ridge import RidgeCost, RidgeSums
+from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
-from dfl_unlearn.unlearning.protocols.newton.correction_path import correct_mean_model
+from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
+    correct_mean_model,
+)
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.newton.variant import FLOAT_BYTES
-from dfl_unlearn.unlearning.protocols.one_shot import routing
+from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.protocols.rr_du.token import Token
@@ -167,14 +169,14 @@ def _fit_closed_form(
     cost, counts = RidgeCost.of(data), dict(enumerate(data.retained.tolist()))
     counts = {peer: count for peer, count in counts.items() if count}
     theta = solve_ridge(RidgeSums.of(data, data.keep), data, run.model.l2)
-    work = routing.log_gradient_counts(
+    work = transfer_to_requester.log_gradient_counts(
         transport, {i: m * cost.cost_per_sample for i, m in counts.items()}
     )
     payload = cost.sums_bytes(per_class=False)
-    routing.gather_at_requester(
+    transfer_to_requester.gather_forget_set_at_requester(
         transport, counts, root, "retained samples", sums_bytes=payload
     )
-    work += routing.log_gradient_counts(transport, {root: cost.solve})
+    work += transfer_to_requester.log_gradient_counts(transport, {root: cost.solve})
     transport.broadcast(root, "model", run.state.params[0].nbytes, "tree")
     return _FittedModel(
         theta=theta,

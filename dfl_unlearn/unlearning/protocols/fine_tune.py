@@ -6,7 +6,7 @@ full-batch cta contracts towards its fixed point :math:`X^*_-`, so that after R 
 
 .. math:: \|X_R - X^*_-\|_F \le q^R\,\|R^-(\hat X)\|_F / \mu
 
-(:math:`R^-`, q and :math:`\mu` as in ``unlearning.certificates.fixed_point``), and
+(:math:`R^-`, q and :math:`\mu` as in ``unlearning.certificates.dsgd_fixed_point``), and
 independent noise on all models masks the remaining distance. As in newton-fisher, the
 noise is calibrated to a **public** bound on that distance, never to the distance
 itself, which depends on the forget set. The quantity checked against the bound is
@@ -31,14 +31,14 @@ import numpy as np
 import torch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
     status_from_assumptions,
 )
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
@@ -57,10 +57,10 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.adaptive_requests import (
     adaptive_request_assumptions,
-    is_uncovered_adaptive,
+    is_adaptive_not_covered_by_dp,
     total_privacy_loss,
 )
-from dfl_unlearn.unlearning.certificates.fixed_point import (
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     SETTINGS,
     FixedPointEquation,
     check_is_dsgd,
@@ -71,16 +71,19 @@ from dfl_unlearn.unlearning.certificates.rounding_margin import (
     rounding_assumption,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    check_budget,
-    convexity_assumptions,
-    exposure_of,
-    observers_of,
-    owners_of,
+    check_privacy_budget,
+    owner_ledger_names,
+    pre_request_exposure,
+    release_recipients,
     stacked_convexity_assumption,
+    strong_convexity_assumptions,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
-from dfl_unlearn.unlearning.requests.departure import without_departing_peer
-from dfl_unlearn.unlearning.requests.dissemination import check_resumable, train_and_log
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_trainer_resumable,
+    continue_training_and_log,
+)
+from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 
 
 @protocols.register("fine-tune")
@@ -152,7 +155,7 @@ class FineTune:
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject a trainer that cannot resume with this epsilon and learning rate."""
-        check_resumable(config, "fine-tune")
+        check_trainer_resumable(config, "fine-tune")
         if self.epsilon is not None:
             check_is_dsgd(config, "epsilon: must be None")
         rate, local = self.learning_rate, config.local
@@ -185,9 +188,9 @@ class FineTune:
         FixedPointEquation(
             without_departing_peer(run, request), run.data.without(request)
         )
-        release = _calibrate(self)
+        release = _calibrate_joint_release(self)
         mechanism = release.mechanism(run.state.params.numel())
-        check_budget(run, request, [mechanism], "joint")
+        check_privacy_budget(run, request, [mechanism], "joint")
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return ``residual_cap``; raise if there is no epsilon and so no noise."""
@@ -202,7 +205,7 @@ class FineTune:
         """Train on the retain set; with an epsilon, add noise and certify."""
         closed = without_departing_peer(run, request)
         data, transport = run.data.without(request), closed.transport()
-        state, gradients = train_and_log(
+        state, gradients = continue_training_and_log(
             closed, data, closed.state, self.rounds, transport, rate=self.learning_rate
         )
         outcome = Outcome(
@@ -295,18 +298,18 @@ def release_and_certify(
     transport.work(split_work_over_peers(descent.rows, data))
     _check_distance_within_cap(protocol, descent, state)
     assumptions = _assumptions(protocol, run, request, descent)
-    release = _calibrate(protocol)
+    release = _calibrate_joint_release(protocol)
     rows = release(
         state.params.double(),
         ledger=run.ledger,
         request_id=request.request_id,
-        owner=owners_of(request),
-        observers=observers_of(run, request),
+        owner=owner_ledger_names(request),
+        observers=release_recipients(run, request),
         rng=rng,
         group_size=request.size(run.data) if protocol.disclose_m else None,
         scope="joint",
         status=status_from_assumptions(
-            assumptions, adaptive=is_uncovered_adaptive(request, assumptions)
+            assumptions, adaptive=is_adaptive_not_covered_by_dp(request, assumptions)
         ),
         assumptions=tuple(a.name for a in assumptions),
     )
@@ -368,7 +371,7 @@ def _check_distance_within_cap(
         )
 
 
-def _calibrate(protocol: FineTune) -> GaussianRelease:
+def _calibrate_joint_release(protocol: FineTune) -> GaussianRelease:
     """Return the joint release of all models, from public values only."""
     assert protocol.epsilon is not None
     sensitivity = protocol.residual_cap * (1 + ROUNDING_SHARE)
@@ -383,7 +386,7 @@ def _assumptions(
 ) -> list[Assumption]:
     """Return all assumptions of the guarantee; called before the release."""
     assumptions = [
-        convexity_assumptions(run.model)[0],
+        strong_convexity_assumptions(run.model)[0],
         stacked_convexity_assumption(run),
         Assumption(
             name="residual cap (Delta_max)",
@@ -457,11 +460,11 @@ def _certificate(
         assumptions=assumptions,
         observers=("public",),
         exposure=(
-            *exposure_of(run, request),
+            *pre_request_exposure(run, request),
             f"the models that neighbours exchange in the {protocol.rounds} rounds "
             "after the request, and the sum of squared residuals, are not noised: "
             "scope joint covers only the final models",
         ),
         notes=tuple(notes),
-        adaptive=is_uncovered_adaptive(request, assumptions),
+        adaptive=is_adaptive_not_covered_by_dp(request, assumptions),
     )

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.release import GaussianRelease, project_ball_
@@ -40,17 +40,17 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    check_budget,
-    exposure_of,
-    observers_of,
-    owners_of,
+    check_privacy_budget,
+    owner_ledger_names,
+    pre_request_exposure,
+    release_recipients,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
-from dfl_unlearn.unlearning.requests.dissemination import (
-    check_resumable,
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_trainer_resumable,
     run_recovery_rounds,
 )
-from dfl_unlearn.unlearning.requests.optimizer_state import reset_trainer_state
+from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
 
 _SAFE = 1 + 1e-9  # for the rounding of clipping and calibration
 _RESTART = (
@@ -134,7 +134,7 @@ class NoisyFineTune:
         if config.local_layers:
             reject_custom_averaging()
         if self.rounds != 0:
-            check_resumable(config, "noisy-fine-tune")
+            check_trainer_resumable(config, "noisy-fine-tune")
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a run whose data would bypass the noise, or exceed the budget."""
@@ -153,7 +153,7 @@ class NoisyFineTune:
         if not run.averages_by_weights:
             reject_custom_averaging()
         mechanism = ClippingBall.of(self, run).release.mechanism(run.model.size)
-        check_budget(run, request, [mechanism], "view_joint")
+        check_privacy_budget(run, request, [mechanism], "view_joint")
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity to which the noise is calibrated."""
@@ -175,8 +175,8 @@ class NoisyFineTune:
             clipped,
             ledger=run.ledger,
             request_id=request.request_id,
-            owner=owners_of(request),
-            observers=observers_of(run, request),
+            owner=owner_ledger_names(request),
+            observers=release_recipients(run, request),
             rng=rng,
             scope=certificate.scope,
             group_size=certificate.group_size,
@@ -338,7 +338,7 @@ def _certificate(
         ],
         observers=("public",),
         exposure=(
-            *exposure_of(run, request),
+            *pre_request_exposure(run, request),
             f"{who} knows its model before noise and is not covered",
         ),
         notes=(

@@ -14,16 +14,16 @@ from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestErr
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.requests.delivery_progress import request_progress
-from dfl_unlearn.unlearning.requests.departure import without_departing_peer
-from dfl_unlearn.unlearning.requests.dissemination import (
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     restore_unreached_models,
     retrain_and_log,
 )
+from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     announce_retraining,
     membership_assumptions,
 )
+from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 
 
 @protocols.register("retrain")
@@ -102,7 +102,7 @@ class Retrain:
             ledger=run.ledger,
             messages=transport.log,
             reference=retrained if self.coupled else None,
-            progress=request_progress(transport),
+            progress=progress_under_faults(transport),
         )
 
 

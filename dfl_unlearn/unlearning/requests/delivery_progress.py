@@ -129,7 +129,7 @@ def progress_from_json(known: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def request_progress(
+def progress_under_faults(
     transport: Transport, *, generations: int = 0, dropped: int = 0
 ) -> RequestProgress | None:
     """Return the progress of a request; None in a network without faults."""

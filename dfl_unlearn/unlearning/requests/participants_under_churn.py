@@ -57,18 +57,18 @@ def check_owners_present(run: TrainedRun, request: ForgetRequest) -> None:
         )
 
 
-def status_at_release(run: TrainedRun, status: str) -> str:
+def ledger_status_at_release(run: TrainedRun, status: str) -> str:
     """Return the ledger status of a release that is still being disseminated."""
     return "pending" if run.faults() is not None and status in CLAIMED else status
 
 
-def status_at_end(transport: Transport, status: str) -> str:
+def final_ledger_status(transport: Transport, status: str) -> str:
     """Return the final ledger status: ``pending`` if a peer lacks the release."""
     open_ = isinstance(transport, FaultyTransport) and not transport.current.all()
     return "pending" if open_ and status in CLAIMED else status
 
 
-def without_departed_peers(run: TrainedRun, left: NDArray[np.bool_]) -> TrainedRun:
+def without_departed_peer_data(run: TrainedRun, left: NDArray[np.bool_]) -> TrainedRun:
     """Return the run without the data of the peers in the mask ``left``, ``(N,)``.
 
     Their models are replaced by the mean of the others, so that the mean over all
@@ -84,7 +84,7 @@ def without_departed_peers(run: TrainedRun, left: NDArray[np.bool_]) -> TrainedR
     )
 
 
-def run_over_present_peers(
+def all_reduce_over_present_peers(
     run: TrainedRun,
     request: ForgetRequest,
     transport: Transport,
@@ -109,7 +109,7 @@ def run_over_present_peers(
                 "other peers"
             )
         transport.freeze_all_reduce_members()
-        present = without_departed_peers(run, transport.left)
+        present = without_departed_peer_data(run, transport.left)
         try:
             result = compute(present)
             transport.fill(8 * run.model.size, request.requester)
@@ -129,7 +129,7 @@ def restrict_to_final_members(run: TrainedRun) -> TrainedRun:
         return run
     left = draws.at(run.network_round - 1).left
     record = run.record
-    present = without_departed_peers(run, left)
+    present = without_departed_peer_data(run, left)
     if present is run or record is None or not record.training_residual:
         return present
     objective = network_objective(present)
@@ -176,7 +176,7 @@ def announce_retraining(
             "model was changed: raise the fault plan's patience, or use newton-fisher"
         )
     transport.members = ~transport.left
-    return without_departed_peers(run, transport.left)
+    return without_departed_peer_data(run, transport.left)
 
 
 def membership_assumptions(run: TrainedRun, transport: Transport) -> list[Assumption]:
@@ -212,7 +212,7 @@ def membership_assumptions(run: TrainedRun, transport: Transport) -> list[Assump
     ]
 
 
-def fault_notes(run: TrainedRun) -> tuple[str, ...]:
+def training_fault_notes(run: TrainedRun) -> tuple[str, ...]:
     """Return the certificate note on the faults during training."""
     if not run.config.faults.unreliable:
         return ()

@@ -4,10 +4,10 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
-from dfl_unlearn.accounting.certificate import mark_pending
+from dfl_unlearn.accounting.certificate import downgrade_to_pending
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
-from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
     MissingRecordError,
@@ -16,7 +16,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.tracing.exact_influence import track_influence
-from dfl_unlearn.tracing.light_cone import light_cone
+from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.requests.delivery_progress import (
     Residual,
@@ -26,7 +26,7 @@ from dfl_unlearn.unlearning.requests.delivery_progress import (
 _LOG = logging.getLogger(__name__)
 
 
-def mark_pending_peers(outcome: Outcome) -> Outcome:
+def mark_still_influenced_peers(outcome: Outcome) -> Outcome:
     """Mark the peers that still hold influence of the forget set, and its size.
 
     An uncorrected peer that no message can have carried the data to holds none. If any
@@ -49,7 +49,9 @@ def mark_pending_peers(outcome: Outcome) -> Outcome:
         status="incomplete",
         pending=pending,
         residual_influence=residual,
-        certificate=None if known is None else mark_pending(known, pending, text),
+        certificate=None
+        if known is None
+        else downgrade_to_pending(known, pending, text),
         notes=(text, *notes),
     )
 
@@ -70,7 +72,7 @@ def residual_influence(
     found: dict[int, Residual] = dict.fromkeys(peers, (None, "unknown"))
     if run.requests or run.record is None:
         return found  # earlier requests have changed the models since training
-    reached = light_cone(run, request.peers)
+    reached = light_cone_peer_mask(run, request.peers)
     try:
         trained = _with_training_events_only(run)
         norms = track_influence(trained, request, every=run.state.round).norms[-1]

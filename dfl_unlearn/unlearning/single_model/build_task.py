@@ -11,7 +11,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.local_history import peer_history
+from dfl_unlearn.tracing.local_history import peer_training_history
 from dfl_unlearn.unlearning.single_model.interface import Budget, LocalTask
 
 
@@ -62,7 +62,7 @@ def local_task(
         request=request,
         peer=peer,
         num_classes=run.data.num_classes,
-        history=peer_history(run, peer, asked),
+        history=peer_training_history(run, peer, asked),
         fresh=fresh,
         budget=Budget() if budget is None else budget,
         ledger=run.ledger.fork() if ledger is None else ledger,

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Assumption, Certificate
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest, RowKind
@@ -143,7 +143,7 @@ class LocalTask(Generic[Data]):
             there.add("fresh_start")
         if self.history is not None:
             there.add("history")
-        return (frozenset(there) | _model_parts(self.model)) & self.allowed
+        return (frozenset(there) | _task_parts_from_model(self.model)) & self.allowed
 
 
 def untrained_params(task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
@@ -314,7 +314,7 @@ def check_model(method: object, model: FlatModel, num_classes: int) -> None:
     ``num_classes`` is 0 for a regression. ``MissingInputError`` names what is missing.
     """
     there: set[TaskPart] = {"class_count"} if num_classes else set()
-    there |= _model_parts(model)
+    there |= _task_parts_from_model(model)
     missing = (uses_of(method) & {"features", "texts", "class_count"}) - there
     if missing:
         raise MissingInputError(
@@ -325,7 +325,7 @@ def check_model(method: object, model: FlatModel, num_classes: int) -> None:
         )
 
 
-def _model_parts(model: FlatModel) -> frozenset[TaskPart]:
+def _task_parts_from_model(model: FlatModel) -> frozenset[TaskPart]:
     """Return the task parts that the model itself provides."""
     there: set[TaskPart] = set()
     if model.feature_layer is not None:

@@ -3,14 +3,14 @@
 import torch
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.curvature.objective_and_operators import (
     PART_ROWS,
     Labels,
     PerSampleGradients,
-    label_distribution,
+    predictive_label_probabilities,
 )
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
@@ -36,13 +36,13 @@ def mean_squared_gradients(
     per_sample = PerSampleGradients(model, theta)
     total = torch.zeros_like(theta)
     for rows in torch.arange(len(data)).split(PART_ROWS):
-        x = as_features(data.inputs[rows], torch.float64)
+        x = as_float_inputs(data.inputs[rows], torch.float64)
         y = data.labels[rows]
         ones = torch.ones(len(rows), dtype=torch.float64)
         pairs = [(y.double() if y.is_floating_point() else y, ones)]
         if labels == "model":
             with torch.no_grad():
-                pairs = label_distribution(model, model.predict(theta, x))
+                pairs = predictive_label_probabilities(model, model.predict(theta, x))
         for label, share in pairs:
             if work.spent():
                 return None

@@ -16,7 +16,7 @@ from torch import Tensor
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import NumericalError
-from dfl_unlearn.models.modules.dropout import dropout_enabled
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, LocalTask

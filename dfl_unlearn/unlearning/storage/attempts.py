@@ -14,14 +14,17 @@ from typing import Any
 
 import numpy as np
 
-from dfl_unlearn._core.files.atomic import from_json, to_json, together
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.atomic_write import from_json, to_json, together
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import flatten_personal_state, personal_digest
 from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.errors import InvalidForgetSetError, ReplayDivergedError
-from dfl_unlearn.simulation.folder.commit import KEPT, pre_request_files
+from dfl_unlearn.simulation.folder.commit_request import (
+    KEPT,
+    files_derived_from_forget_set,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -103,7 +106,9 @@ class OutcomeFolder:
         known = outcome.certificate
         if known is None:
             return outcome
-        files = len(pre_request_files(self.folder, final=True, attempts=False))
+        files = len(
+            files_derived_from_forget_set(self.folder, final=True, attempts=False)
+        )
         then = "keeps" if outcome.keep_checkpoints else "removes"
         line = (
             f"{KEPT} {files} files of the original run: a trial leaves the run "
@@ -127,7 +132,7 @@ class OutcomeFolder:
             )
         at, folder, spent = self.rel, self.folder, outcome.preparation
         with together():
-            self._write_parts(outcome)
+            self._write_all_but_outcome_json(outcome)
         reference = None
         if outcome.reference is not None:
             reference = write_reference(folder, outcome.request, outcome.reference)
@@ -157,7 +162,7 @@ class OutcomeFolder:
             },
         )
 
-    def _write_parts(self, outcome: Outcome) -> None:
+    def _write_all_but_outcome_json(self, outcome: Outcome) -> None:
         """Write all files of an outcome except ``outcome.json``."""
         at, folder = self.rel, self.folder
         if outcome.certificate is not None:
@@ -194,7 +199,7 @@ def assign_request_id(
     wanted = _attempt_identity(protocol, run, request)
     for place in sorted(folder.path("outcomes").glob("*/request.json")):
         rel = f"outcomes/{place.parent.name}"
-        with detect_corruption(place):
+        with reraise_as_corruption(place):
             found = request_from_dict(folder.read_json(f"{rel}/request.json"))
         known[found.request_id] = found
         if _is_interrupted_attempt(folder, rel, found, wanted):

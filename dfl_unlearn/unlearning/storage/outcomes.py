@@ -8,10 +8,10 @@ from typing import Any, get_args
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import MessageLog
@@ -19,14 +19,17 @@ from dfl_unlearn.engine.personal_state import personal_digest
 from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import MissingInputError, RefusedError, StoreCorruptError
-from dfl_unlearn.simulation.folder.commit import begin_commit, finish_commit
+from dfl_unlearn.simulation.folder.commit_request import (
+    finish_commit,
+    record_commit_intent,
+)
 from dfl_unlearn.simulation.folder.data_manifest import forgotten_samples_entry
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
     applied_request_to_dict,
+    read_manifest_and_state,
     read_run,
-    read_state,
     read_verified_personal_state,
     request_from_dict,
     request_to_dict,
@@ -71,14 +74,14 @@ def load_outcomes(run: TrainedRun) -> list[Outcome]:
     found = []
     for place in folder.path("outcomes").glob("*/outcome.json"):
         at = f"outcomes/{place.parent.name}"
-        with detect_corruption(place):
+        with reraise_as_corruption(place):
             known = folder.read_json(f"{at}/outcome.json")
             if known["base"] == present:
                 validate.integer(at_least=0, order=known["order"])
                 found.append((known["order"], at, known))
     outcomes = []
     for _, at, known in sorted(found, key=lambda row: row[:2]):
-        with detect_corruption(folder.path(at)):
+        with reraise_as_corruption(folder.path(at)):
             outcomes.append(_read_outcome(folder, at, known, run))
     return outcomes
 
@@ -122,7 +125,7 @@ def commit_outcome(
     keeps_record = keep_checkpoints and not outcome.request.leaves
     folder = RunFolder(outcome.run.folder)
     with folder.locked():
-        manifest, present = read_state(folder)
+        manifest, present = read_manifest_and_state(folder)
         _check_not_stale(folder, outcome, present, stored_ledger_head(manifest))
         place = _ensure_saved(outcome, folder)
         after = {
@@ -157,7 +160,7 @@ def commit_outcome(
         PrivacyLedger.load(
             folder.path(f"{place}/{LEDGER}"), expected_head=outcome.ledger.head
         )
-        begin_commit(
+        record_commit_intent(
             folder,
             manifest,
             after,

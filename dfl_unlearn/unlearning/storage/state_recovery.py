@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._core.files.atomic import sync_folder
+from dfl_unlearn._core.files.atomic_write import sync_folder
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
@@ -35,7 +35,7 @@ from dfl_unlearn.simulation.folder.checkpoint import (
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_ledger, request_from_dict
 from dfl_unlearn.simulation.folder.topology_and_history import (
-    read_history,
+    read_round_metrics,
     read_topology,
 )
 from dfl_unlearn.simulation.resuming import UnfinishedRun, open_for_resuming
@@ -43,7 +43,7 @@ from dfl_unlearn.simulation.simulator import resume
 from dfl_unlearn.unlearning.storage.replay import replay_request
 
 
-def resume_replaying(
+def resume_and_replay_requests(
     path: str | Path,
     *,
     rounds: int | None = None,
@@ -97,7 +97,7 @@ def _rebuild_checkpoint(lost: UnfinishedRun, execution: ExecutionConfig) -> None
                 before, run, None, int(entry["round"]), execution
             )
         run = replay_request(run, folder.root, request.request_id).as_run()
-    history = read_history(folder, lost.config)
+    history = read_round_metrics(folder, lost.config)
     rows = [] if history is None else history_to_rows(history)
     write_checkpoint(
         folder,

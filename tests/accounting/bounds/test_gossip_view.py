@@ -6,7 +6,7 @@ import pytest
 from oracles.networks import metropolis
 
 from dfl_unlearn.accounting.bounds.gossip_observers import (
-    linear_view_mu,
+    linear_view_gdp_mu,
     observable_dp_rounds,
 )
 from dfl_unlearn.errors import (
@@ -48,7 +48,7 @@ def simulated(w, source, observer, rounds, form, gains=None):
 @pytest.mark.parametrize("rounds", [1, 2, 5])
 def test_it_is_the_view_of_the_recursion(w, form, rounds):
     for source in range(len(w)):
-        mu = linear_view_mu(
+        mu = linear_view_gdp_mu(
             w, source=source, rounds=rounds, noise_multiplier=2.0, form=form
         )
         for observer in range(len(w)):
@@ -63,9 +63,9 @@ def test_a_peer_in_between_hides_what_it_passes_on():
     # One round reaches the neighbour alone, in full. After two, the second peer has
     # heard (x0 + x1 + x2)/3 plus the neighbour's second noise: with its own x2 taken
     # away and x1 known from the first message, 1/3 of x0 under one unit of noise.
-    once = linear_view_mu(PATH, source=0, rounds=1, noise_multiplier=1.0)
+    once = linear_view_gdp_mu(PATH, source=0, rounds=1, noise_multiplier=1.0)
     np.testing.assert_allclose(once, [1, 1, 0, 0], atol=1e-8)
-    twice = linear_view_mu(PATH, source=0, rounds=2, noise_multiplier=1.0)
+    twice = linear_view_gdp_mu(PATH, source=0, rounds=2, noise_multiplier=1.0)
     assert twice[2] ** 2 == pytest.approx((1 / 9) / (1 / 9 + 1), rel=1e-8)
 
 
@@ -73,7 +73,9 @@ def test_a_peer_in_between_hides_what_it_passes_on():
 def test_nothing_is_seen_outside_the_light_cone(form):
     w = metropolis([(i, i + 1) for i in range(6)], 7)
     for rounds in range(6):
-        mu = linear_view_mu(w, source=0, rounds=rounds, noise_multiplier=1.0, form=form)
+        mu = linear_view_gdp_mu(
+            w, source=0, rounds=rounds, noise_multiplier=1.0, form=form
+        )
         seen = observable_dp_rounds(np.arange(7), rounds, form)
         np.testing.assert_array_equal(mu > 0, seen > 0)
         assert (mu**2 <= seen * (1 + 1e-8)).all()
@@ -83,7 +85,8 @@ def test_it_falls_with_distance_and_grows_with_rounds():
     graph = nx.cycle_graph(10)
     w = metropolis(list(graph.edges), 10)
     short, long = (
-        linear_view_mu(w, source=0, rounds=t, noise_multiplier=3.0) for t in (10, 30)
+        linear_view_gdp_mu(w, source=0, rounds=t, noise_multiplier=3.0)
+        for t in (10, 30)
     )
     assert (np.diff(short[1:6]) < 0).all()
     assert (long > short).all()
@@ -94,7 +97,7 @@ def test_it_falls_with_distance_and_grows_with_rounds():
 def test_gradients_that_depend_on_models_can_show_more():
     # Why it is no bound for training: peer 1 doubles what it was sent.
     gains = np.array([1.0, 2.0, 1.0, 1.0])
-    linear = linear_view_mu(PATH, source=0, rounds=4, noise_multiplier=1.0)
+    linear = linear_view_gdp_mu(PATH, source=0, rounds=4, noise_multiplier=1.0)
     assert simulated(PATH, 0, 2, 4, "atc", gains) > 1.5 * linear[2] ** 2
     # The light cone stays a bound.
     seen = observable_dp_rounds(np.arange(4), 4)
@@ -124,4 +127,4 @@ def test_the_rounds_that_are_seen_are_counted():
 def test_arguments_are_checked(fields, error):
     given = {"weights": PATH, "source": 0, "rounds": 2, "noise_multiplier": 1.0}
     with pytest.raises(error):
-        linear_view_mu(**{**given, **fields})
+        linear_view_gdp_mu(**{**given, **fields})

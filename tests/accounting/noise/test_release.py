@@ -20,7 +20,11 @@ from dfl_unlearn.accounting.noise.release import (
     clip_rows,
     project_ball_,
 )
-from dfl_unlearn.accounting.noise.secure_noise import from_grid, grid_noise, to_grid
+from dfl_unlearn.accounting.noise.secure_noise import (
+    discrete_gaussian_grid_noise,
+    from_grid,
+    to_grid,
+)
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
@@ -184,8 +188,10 @@ STEP = 2.0**-12  # of its grid: the largest power of two under 0.4 / 1024
 @pytest.fixture
 def keyed_bytes(monkeypatch):
     """Give secure noise bytes that repeat."""
-    keyed = partial(grid_noise, random_bytes=RngTree(0).numpy("audit").bytes)
-    monkeypatch.setattr(release_module, "grid_noise", keyed)
+    keyed = partial(
+        discrete_gaussian_grid_noise, random_bytes=RngTree(0).numpy("audit").bytes
+    )
+    monkeypatch.setattr(release_module, "discrete_gaussian_grid_noise", keyed)
 
 
 @pytest.mark.parametrize("shift", [0.0, STEP, 1 / 3, 1.0, 1.0 + STEP])
@@ -200,13 +206,17 @@ def test_secure_outputs_lie_on_the_grid_in_every_world(shift):
 def test_secure_noise_is_added_to_the_rounded_value(keyed_bytes):
     value = torch.linspace(-1, 1, 7, dtype=torch.float64)
     noised = released(value, release=SECURE)
-    noise = grid_noise((7,), 0.4, STEP, random_bytes=RngTree(0).numpy("audit").bytes)
+    noise = discrete_gaussian_grid_noise(
+        (7,), 0.4, STEP, random_bytes=RngTree(0).numpy("audit").bytes
+    )
     expected = from_grid(to_grid(value.numpy(), STEP) + noise, STEP)
     assert np.array_equal(noised.numpy(), expected)
 
 
 def test_a_cast_comes_after_the_secure_release(keyed_bytes):
-    noise = grid_noise((5,), 0.4, STEP, random_bytes=RngTree(0).numpy("audit").bytes)
+    noise = discrete_gaussian_grid_noise(
+        (5,), 0.4, STEP, random_bytes=RngTree(0).numpy("audit").bytes
+    )
     low = released(torch.full((5,), 2.0**14), release=SECURE)
     assert low.dtype == torch.float32
     exact = torch.from_numpy(from_grid(noise + 2**26, STEP))
@@ -234,11 +244,13 @@ def test_secure_noise_is_drawn_after_its_entry_is_on_disk(tmp_path, monkeypatch)
 
     def watched(*args):
         assert b'"state":"reserved"' in path.read_bytes()
-        return grid_noise(*args)
+        return discrete_gaussian_grid_noise(*args)
 
-    monkeypatch.setattr(release_module, "grid_noise", watched)
+    monkeypatch.setattr(release_module, "discrete_gaussian_grid_noise", watched)
     released(torch.zeros(2), ledger=PrivacyLedger(path=path), release=SECURE)
-    monkeypatch.setattr(release_module, "grid_noise", None)  # a call would fail
+    monkeypatch.setattr(
+        release_module, "discrete_gaussian_grid_noise", None
+    )  # a call would fail
     poor = PrivacyLedger(PrivacyBudget(epsilon_max=0.1))
     with pytest.raises(PrivacyBudgetExceededError):
         released(torch.zeros(2), ledger=poor, release=SECURE)

@@ -11,8 +11,8 @@ from scipy.stats import binomtest, kstest
 from dfl_unlearn.accounting.noise import secure_noise
 from dfl_unlearn.accounting.noise.secure_noise import (
     discrete_gaussian,
+    discrete_gaussian_grid_noise,
     from_grid,
-    grid_noise,
     grid_sensitivity,
     grid_spacing_for,
     to_grid,
@@ -220,7 +220,7 @@ def test_integers_that_float64_would_skip_are_refused():
 
 
 def test_noise_has_the_shape_asked_and_the_parameter_the_floats_are():
-    noise = grid_noise((3, 4), 0.3, 2.0**-12, random_bytes=keyed())
+    noise = discrete_gaussian_grid_noise((3, 4), 0.3, 2.0**-12, random_bytes=keyed())
     variance = (Fraction(0.3) * 2**12) ** 2
     drawn = discrete_gaussian(variance, 12, random_bytes=keyed())
     assert np.array_equal(noise, drawn.reshape(3, 4))
@@ -234,7 +234,9 @@ STEP = 2.0**-10
 def secure_world(shift, draw):
     """Released values under unit noise, from one world."""
     value = to_grid(np.full(50_000, shift), STEP)
-    noise = grid_noise(value.shape, 1.0, STEP, random_bytes=keyed(draw))
+    noise = discrete_gaussian_grid_noise(
+        value.shape, 1.0, STEP, random_bytes=keyed(draw)
+    )
     return from_grid(value + noise, STEP)
 
 

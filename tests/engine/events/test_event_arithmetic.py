@@ -15,7 +15,7 @@ from dfl_unlearn.engine.failures.plan import (
     MessageLoss,
     ScheduledChurn,
 )
-from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.trainers.asynchronous.ad_psgd import AdPsgd
 from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
 from dfl_unlearn.engine.trainers.asynchronous.pairwise import PairwiseGossip
@@ -25,12 +25,12 @@ from dfl_unlearn.errors import (
     NumericalError,
 )
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.tracing.event_reach import update_mixing_weights
 from dfl_unlearn.tracing.exact_influence import (
     leave_out,
     track_influence,
     who_influenced,
 )
+from dfl_unlearn.tracing.influence_through_merges import update_mixing_weights
 from tests.engine.events.event_cases import (
     L2,
     RATE,

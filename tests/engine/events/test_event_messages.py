@@ -18,12 +18,12 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     Straggler,
 )
-from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.engine.trainers.asynchronous.ad_psgd import AdPsgd
 from dfl_unlearn.engine.trainers.asynchronous.gossip import (
     AsyncGossip,
-    proactive_probability,
+    proactive_send_probability,
     reactive_message_count,
 )
 from dfl_unlearn.engine.trainers.asynchronous.interface import Event
@@ -120,7 +120,7 @@ def test_token_accounts_move_messages_in_time_and_add_none(
     account, waking, useful, useless
 ):
     assert [
-        proactive_probability(account, a, capacity=5, reserve=2) for a in range(6)
+        proactive_send_probability(account, a, capacity=5, reserve=2) for a in range(6)
     ] == waking
     for news, wanted in ((True, useful), (False, useless)):
         found = [

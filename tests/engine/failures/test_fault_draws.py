@@ -18,7 +18,7 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     Straggler,
 )
-from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.errors import InvalidArgumentError, UnknownPeerError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology

@@ -253,7 +253,7 @@ def test_workers_give_the_same_digest():
 
 def test_auto_takes_it_only_where_it_gains(monkeypatch):
     def chosen(model, config=LARGE):
-        return selection.select_kernel(DATA, model, config).kernel
+        return selection.with_auto_kernel_resolved(DATA, model, config).kernel
 
     monkeypatch.setattr(selection, "_has_avx_c_library", lambda _: True)
     assert chosen(model_of()) == "attention"

@@ -73,12 +73,12 @@ def test_an_image_of_one_channel_comes_out_channels_last():
     ],
 )
 def test_auto_takes_it_where_it_gains_and_the_module_does_not_notice(model, kernel):
-    assert selection.select_kernel(DATA, model, LARGE).kernel == kernel
+    assert selection.with_auto_kernel_resolved(DATA, model, LARGE).kernel == kernel
 
 
 def test_choosing_leaves_the_global_generator_alone():
     before = torch.get_rng_state()
-    selection.select_kernel(DATA, model_of(), LARGE)
+    selection.with_auto_kernel_resolved(DATA, model_of(), LARGE)
     assert torch.equal(before, torch.get_rng_state())
 
 
@@ -128,8 +128,11 @@ def test_a_module_that_fails_in_the_trial_stays_in_the_loop():
             raise ValueError("another order")
         return x
 
-    assert selection.select_kernel(DATA, model_of(between), LARGE).kernel == "loop"
+    assert (
+        selection.with_auto_kernel_resolved(DATA, model_of(between), LARGE).kernel
+        == "loop"
+    )
     with pytest.raises(UnsupportedModelError, match="another order"):
-        selection.select_kernel(
+        selection.with_auto_kernel_resolved(
             DATA, model_of(between), replace(LARGE, kernel="channels-last")
         )

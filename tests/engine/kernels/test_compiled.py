@@ -15,7 +15,7 @@ from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.layer_tracer import trace_program
+from dfl_unlearn.models.layer_tracer import trace_training_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
@@ -56,7 +56,7 @@ def test_threads_share_the_peers_and_change_no_bit(threads):
     found = []
     for count in (1, threads):
         kernel = compiled.CompiledKernel(
-            trace_program(model, (6,)),
+            trace_training_step(model, (6,)),
             StepRule(l2=0.1, weight_decay=0.0, momentum=0.0, clip_norm=None),
             inputs=data.store.inputs,
             labels=data.store.labels,
@@ -84,7 +84,7 @@ def test_a_peer_that_diverged_leaves_the_others_alone():
     draw = torch.Generator().manual_seed(0)
     images = torch.rand((8, 196), generator=draw)
     kernel = compiled.CompiledKernel(
-        trace_program(model, (196,)),
+        trace_training_step(model, (196,)),
         StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None),
         inputs=images,
         labels=torch.arange(8) % 3,

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from networks import needs_a_compiler
 
-from dfl_unlearn._core.files import temporary
+from dfl_unlearn._core.files import temp_folder
 from dfl_unlearn.engine.kernels import compiler
 from dfl_unlearn.errors import DependencyError
 
@@ -29,7 +29,7 @@ def places(tmp_path, monkeypatch):
     found = [tmp_path / name for name in ("tmp", "cache", "here")]
     for place in found:
         place.mkdir()
-    monkeypatch.setattr(temporary, "temporary_folders", lambda: iter(found[:1]))
+    monkeypatch.setattr(temp_folder, "temporary_folders", lambda: iter(found[:1]))
     monkeypatch.setenv("XDG_CACHE_HOME", str(found[1]))
     monkeypatch.chdir(found[2])
     return found
@@ -163,5 +163,5 @@ def test_a_worker_without_a_compiler_takes_the_library_of_a_machine_like_its_own
     no_memory_of_compilers()
     monkeypatch.setenv("CC", "no-such-compiler")
     monkeypatch.setattr(compiler, "_machine", lambda: there)
-    compiler.adopt_libraries(sent)
+    compiler.reuse_prebuilt_libraries(sent)
     assert compiler.is_library_available("float32") is taken

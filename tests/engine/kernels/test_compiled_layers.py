@@ -16,7 +16,7 @@ from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.layer_tracer import trace_program
+from dfl_unlearn.models.layer_tracer import trace_training_step
 from dfl_unlearn.models.sequential.smooth_relu import SmeLU
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
@@ -165,7 +165,7 @@ def test_dropout_leaves_out_what_torchs_layers_would(dtype, monkeypatch):
 def gradients(model, x, y, clip_norm=None):
     """Return the kernel's gradient of each row alone, at parameters that are drawn."""
     rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=clip_norm)
-    program = trace_program(model, tuple(x.shape[1:]))
+    program = trace_training_step(model, tuple(x.shape[1:]))
     kernel = compiled.CompiledKernel(program, rule, inputs=x, labels=y, dtype=x.dtype)
     params, ones = model.init(RngTree(0)).to(x).repeat(len(x), 1), np.ones(len(x))
     found = torch.zeros_like(params)

@@ -11,7 +11,7 @@ from dfl_unlearn.engine.kernels.compiled import CompiledKernel
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.layer_tracer import trace_program
+from dfl_unlearn.models.layer_tracer import trace_training_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
@@ -83,7 +83,7 @@ def compiled(model):
 
     def gradients(params, x, y, w):
         kernel = CompiledKernel(
-            trace_program(model, tuple(x.shape[2:])),
+            trace_training_step(model, tuple(x.shape[2:])),
             rule,
             inputs=x.flatten(0, 1),
             labels=y.flatten(),

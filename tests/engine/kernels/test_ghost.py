@@ -176,7 +176,9 @@ def test_a_run_that_was_stored_with_another_kernel_keeps_its_bits(tmp_path, any_
         config = SimulationConfig(rounds=rounds, local=LocalSteps(clip_norm=0.5))
         return simulate("ring", DATA, model, config, **more)
 
-    with mock.patch.object(selection, "benefits_from_ghost", return_value=False):
+    with mock.patch.object(
+        selection, "benefits_from_ghost_clipping", return_value=False
+    ):
         old, longer = trained(3, folder=tmp_path / "run"), trained(6).state.params
     assert not torch.equal(trained(3).state.params, old.state.params)
     replay = Replay(old)
@@ -190,7 +192,7 @@ def test_a_run_that_was_stored_with_another_kernel_keeps_its_bits(tmp_path, any_
 @pytest.mark.parametrize(("channels", "kernel"), [(8, "loop"), (64, "ghost")])
 def test_auto_takes_it_for_larger_models(channels, kernel):
     model = FlatModel(nn.Conv2d(channels, 64, 3), "cross-entropy")
-    assert selection.resolve_kernel(model, private()) == kernel
+    assert selection.requested_or_default_kernel(model, private()) == kernel
 
 
 def test_it_is_refused_where_nothing_is_clipped():

@@ -88,7 +88,7 @@ def test_the_kernel_follows_model_and_round(
     model, small, large, without_a_compiler, monkeypatch
 ):
     def chosen(config, data=DATA):
-        return selection.select_kernel(data, model, config).kernel
+        return selection.with_auto_kernel_resolved(data, model, config).kernel
 
     monkeypatch.setattr(selection, "is_library_available", lambda _: True)
     assert (
@@ -180,7 +180,7 @@ def test_a_module_with_a_memory_is_called_in_every_step(kept, change):
 def test_large_batches_of_single_numbers_are_left_to_torch():
     model = own(nn.Linear(64, 512), nn.Softplus(), nn.Linear(512, 10))
     config = replace(LARGE, local=LocalSteps(batch_size=None))
-    assert selection.select_kernel(DATA, model, config).kernel == "vmap"
+    assert selection.with_auto_kernel_resolved(DATA, model, config).kernel == "vmap"
 
 
 def test_a_named_kernel_that_does_not_fit_leaves_no_folder(tmp_path):
@@ -214,7 +214,7 @@ def test_a_run_with_dropout_that_vmap_began_goes_on_in_the_loop_on_a_gpu():
     model = own(nn.Dropout(), nn.Linear(64, 10))
     model.check_data(DATA.store.inputs, 10)
     found = [
-        selection.select_kernel(
+        selection.with_auto_kernel_resolved(
             DATA, model, replace(LARGE, device=device), "vmap"
         ).kernel
         for device in ("cpu", "cuda")

@@ -13,7 +13,7 @@ from torch import nn
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.kernels.selection import resolve_kernel
+from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.rounds.local_training import (
     LocalData,
     LocalWork,
@@ -290,15 +290,26 @@ def test_kernels_record_the_same_losses_and_gradient_norms(kernel):
 def test_the_kernel_follows_from_the_structure_alone():
     cnn_model = models.build("small-cnn", input_shape=(8, 8), num_classes=3)
     mlp_model = models.build("mlp", input_shape=(6,), num_classes=3)
-    assert resolve_kernel(mlp_model, SimulationConfig(kernel="auto")) == "stacked"
+    assert (
+        requested_or_default_kernel(mlp_model, SimulationConfig(kernel="auto"))
+        == "stacked"
+    )
     resnet = models.build("resnet8", input_shape=(8, 8), num_classes=3)
-    assert resolve_kernel(cnn_model, SimulationConfig(kernel="auto")) == "convolutional"
-    assert resolve_kernel(resnet, SimulationConfig(kernel="auto")) == "loop"
-    assert resolve_kernel(mlp_model, SimulationConfig(kernel="vmap")) == "vmap"
+    assert (
+        requested_or_default_kernel(cnn_model, SimulationConfig(kernel="auto"))
+        == "convolutional"
+    )
+    assert (
+        requested_or_default_kernel(resnet, SimulationConfig(kernel="auto")) == "loop"
+    )
+    assert (
+        requested_or_default_kernel(mlp_model, SimulationConfig(kernel="vmap"))
+        == "vmap"
+    )
     with pytest.raises(UnsupportedModelError, match=r"kernel: .*got 'stacked'"):
-        resolve_kernel(cnn_model, SimulationConfig(kernel="stacked"))
+        requested_or_default_kernel(cnn_model, SimulationConfig(kernel="stacked"))
     with pytest.raises(UnsupportedModelError, match=r"kernel: .*got 'convolutional'"):
-        resolve_kernel(mlp_model, SimulationConfig(kernel="convolutional"))
+        requested_or_default_kernel(mlp_model, SimulationConfig(kernel="convolutional"))
 
 
 def test_the_scales_of_the_peers_average_to_one():

@@ -160,7 +160,7 @@ def test_auto_takes_it_only_where_it_gains(monkeypatch):
     monkeypatch.setattr(selection, "_has_avx_c_library", lambda _: True)
 
     def chosen(model, config=LARGE):
-        return selection.select_kernel(DATA, model, config).kernel
+        return selection.with_auto_kernel_resolved(DATA, model, config).kernel
 
     assert chosen(model_of()) == "recurrent"
     assert chosen(model_of(num_layers=2, dropout=0.5)) == "recurrent"

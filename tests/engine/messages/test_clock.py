@@ -19,13 +19,13 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     Straggler,
 )
-from dfl_unlearn.engine.failures.realization import FaultRealization
-from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.messages.simulated_time import (
     PeerClocks,
     TrainingClock,
-    protocol_seconds,
     sample_gradients_per_round,
+    simulated_unlearning_seconds,
 )
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
@@ -259,13 +259,13 @@ def test_messages_of_a_protocol_wait_for_what_came_before():
     transport.broadcast(0, "a", 100, "tree")
     way = L + (100 + HEADER_BYTES) / 1000.0
     pace = CLOCK.pace(4, RngTree(0))
-    seconds = protocol_seconds(transport.log, pace, samples=10, requester=0)
+    seconds = simulated_unlearning_seconds(transport.log, pace, samples=10, requester=0)
     np.testing.assert_allclose(seconds, 1 + 3 * way, rtol=1e-12)
     transport.broadcast(0, "b", 100, "tree")  # leaves while the first is on its way
-    seconds = protocol_seconds(transport.log, pace, samples=10, requester=0)
+    seconds = simulated_unlearning_seconds(transport.log, pace, samples=10, requester=0)
     np.testing.assert_allclose(seconds, 1 + 3 * way, rtol=1e-12)
     transport.send(3, 2, "c", 100)
-    seconds = protocol_seconds(transport.log, pace, samples=10, requester=0)
+    seconds = simulated_unlearning_seconds(transport.log, pace, samples=10, requester=0)
     np.testing.assert_allclose(seconds, 1 + 4 * way, rtol=1e-12)
 
 
@@ -276,7 +276,7 @@ def test_a_link_that_is_passed_again_takes_the_time_of_each_message():
         transport.send(1, 0, "token", size)
     pace = CLOCK.pace(4, RngTree(0))
     ways = sum(L + (size + HEADER_BYTES) / 1000.0 for size in sizes)
-    seconds = protocol_seconds(transport.log, pace, samples=0, requester=0)
+    seconds = simulated_unlearning_seconds(transport.log, pace, samples=0, requester=0)
     np.testing.assert_allclose(seconds, 2 * ways, rtol=1e-12)
 
 
@@ -285,9 +285,11 @@ def test_work_that_no_step_is_told_of_is_the_requesters_and_comes_first():
     transport.send(2, 1, "a", 100)
     pace = CLOCK.pace(4, RngTree(0))
     way = L + (100 + HEADER_BYTES) / 1000.0
-    seconds = protocol_seconds(transport.log, pace, samples=30, requester=2)
+    seconds = simulated_unlearning_seconds(transport.log, pace, samples=30, requester=2)
     np.testing.assert_allclose(seconds, 3 + way, rtol=1e-12)
-    idle = protocol_seconds(transport.log, pace, samples=2, requester=2, rounding=2)
+    idle = simulated_unlearning_seconds(
+        transport.log, pace, samples=2, requester=2, rounding=2
+    )
     np.testing.assert_allclose(idle, way, rtol=1e-12)
 
 

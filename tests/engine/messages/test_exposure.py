@@ -19,7 +19,7 @@ from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.schedules import Constant, TopologySequence
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.shared_assumptions import exposure_of
+from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 
 RELEASE = GaussianMechanism(noise_std=0.4, sensitivity=0.05)
 
@@ -112,12 +112,12 @@ def test_certificates_say_who_holds_what_from_before():
         )
     request = ForgetRequest.class_(1).resolve(data)
     assert request.peers == (0, 1, 2, 3, 4, 5)
-    line, reached = exposure_of(ring, request)
+    line, reached = pre_request_exposure(ring, request)
     assert "6 owners sent up to 2 to each neighbour" in line
     # Each owner saw what the others' data did.
     assert "to peers 0, 1, 2, 3, 4, 5;" in reached
     two = ForgetRequest.class_(1, peers=[0, 1]).resolve(data)
-    line, reached = exposure_of(ring, two)
+    line, reached = pre_request_exposure(ring, two)
     assert "peer:0 sent 2 to each of peers 1, 5; peer:1 sent 2 to each of" in line
     assert "to peers 0, 1, 2, 3, 4, 5;" in reached
 
@@ -128,5 +128,5 @@ def test_models_from_elsewhere_have_an_unknown_past():
     run = simulate("ring", data, model, SimulationConfig(rounds=2))
     states = run.state.params
     brought = TrainedRun.from_states(run.topology, data, model, states)
-    (line,) = exposure_of(brought, ForgetRequest.whole_peer(1))
+    (line,) = pre_request_exposure(brought, ForgetRequest.whole_peer(1))
     assert "unknown: the models were trained elsewhere" in line

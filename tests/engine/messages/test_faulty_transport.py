@@ -13,8 +13,11 @@ from dfl_unlearn.engine.failures.plan import (
     NetworkSplit,
     ScheduledChurn,
 )
-from dfl_unlearn.engine.failures.realization import FaultRealization
-from dfl_unlearn.engine.messages.delivery_times import arrival_round, arrival_rounds
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.messages.delivery_times import (
+    arrival_round,
+    arrival_rounds_and_duplicates,
+)
 from dfl_unlearn.engine.messages.faulty_transport import (
     SUMS,
     FaultyTransport,
@@ -202,7 +205,7 @@ def test_many_messages_arrive_when_each_of_them_does(copy):
     edges = np.array([(i, j) for i in range(6) for j in range(6) if i != j])
     ends = set()
     for t in range(20):
-        rounds, doubled = arrival_rounds(draws, t, edges, copy)
+        rounds, doubled = arrival_rounds_and_duplicates(draws, t, edges, copy)
         for edge, came, twice in zip(edges.tolist(), rounds, doubled, strict=True):
             assert came == arrival_round(draws, t, *edge, copy)
             assert twice == (came >= 0 and draws.at(t).duplicated(*edge, copy))

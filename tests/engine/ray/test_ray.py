@@ -13,10 +13,10 @@ from networks import blobs, needs_a_compiler
 
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.ray import auto_backend
-from dfl_unlearn.engine.ray.block_assignment import split_blocks
+from dfl_unlearn.engine.ray.block_assignment import assign_blocks_to_workers
 from dfl_unlearn.engine.ray.runtime import (
     check_loopback,
-    check_version,
+    check_ray_supports_token_auth,
     listening_sockets,
     ray_session,
     ray_sockets,
@@ -229,7 +229,7 @@ def test_a_worker_without_the_asked_rows_refuses():
 @pytest.mark.parametrize("workers", [1, 2, 3, 5, 9])
 def test_every_worker_gets_blocks_and_about_equal_work(workers):
     config = SimulationConfig(local=LocalSteps(epochs=1.0), block_peers=8)
-    cut = split_blocks(np.full(64, 9), config, workers)
+    cut = assign_blocks_to_workers(np.full(64, 9), config, workers)
     np.testing.assert_array_equal(np.concatenate(cut), np.arange(8))
     assert len(cut) == min(workers, 8)
     assert min(map(len, cut)) >= 1
@@ -239,7 +239,7 @@ def test_every_worker_gets_blocks_and_about_equal_work(workers):
 def test_blocks_of_unequal_peers_stay_in_pairs(workers):
     config = SimulationConfig(local=LocalSteps(epochs=1.0), block_peers=8)
     skewed = np.array([1000, *[1] * 63])
-    cut = split_blocks(skewed, config, workers)
+    cut = assign_blocks_to_workers(skewed, config, workers)
     np.testing.assert_array_equal(np.concatenate(cut), np.arange(8))
     assert len(cut) == min(workers, 4)
     assert all(len(blocks) % 2 == 0 for blocks in cut)
@@ -249,9 +249,9 @@ def test_blocks_of_unequal_peers_stay_in_pairs(workers):
 @pytest.mark.parametrize("version", ["2.51.9", "1.13.0"])
 def test_an_old_ray_is_refused(version):
     with pytest.raises(RayVersionError, match=f"2.52 or later, got {version}"):
-        check_version(version)
-    check_version("2.52.0")
-    check_version("3.0.0.dev0")
+        check_ray_supports_token_auth(version)
+    check_ray_supports_token_auth("2.52.0")
+    check_ray_supports_token_auth("3.0.0.dev0")
 
 
 def test_a_socket_beyond_loopback_is_named():

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from dfl_unlearn._core.files import temporary
+from dfl_unlearn._core.files import temp_folder
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import ResourceError
 
@@ -162,7 +162,7 @@ def test_without_any_folder_for_sockets_all_that_were_tried_are_named(
     long = tmp_path / ("x" * 100)
     long.mkdir()
     monkeypatch.setattr(
-        "dfl_unlearn._core.files.temporary.temporary_folders",
+        "dfl_unlearn._core.files.temp_folder.temporary_folders",
         lambda: iter([long, tmp_path / "no"]),
     )
     message = start()
@@ -176,12 +176,12 @@ def test_a_full_folder_is_left_for_one_with_space(monkeypatch, tmp_path):
     places = [tmp_path / "A", tmp_path / "B"]
     for place in places:
         place.mkdir()
-    monkeypatch.setattr(temporary, "temporary_folders", lambda: iter(places))
+    monkeypatch.setattr(temp_folder, "temporary_folders", lambda: iter(places))
     monkeypatch.setattr(
         "shutil.disk_usage",
         lambda path: SimpleNamespace(free=0 if path.parent == places[0] else 10**9),
     )
-    found = temporary.make_socket_folder("a-", 3, nbytes=10**6)
+    found = temp_folder.make_socket_folder("a-", 3, nbytes=10**6)
     assert found.parent == places[1]
     assert list(places[0].iterdir()) == []
 

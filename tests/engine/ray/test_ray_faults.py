@@ -9,6 +9,7 @@ import pytest
 from ray_jobs import ROUGH, ROWS, After, clean, hooked, kill, on_ray, worker_processes
 
 from dfl_unlearn import resume
+from dfl_unlearn.engine.available_resources import count_oom_kills
 from dfl_unlearn.engine.ray import backend, worker_pool
 from dfl_unlearn.engine.ray.fault_hook import (
     FAULT,
@@ -16,9 +17,8 @@ from dfl_unlearn.engine.ray.fault_hook import (
     InjectedFaults,
     read_injected_faults,
 )
-from dfl_unlearn.engine.ray.lifecycle import RaySession
+from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
 from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.engine.resources import count_oom_kills
 from dfl_unlearn.errors import (
     ConfigError,
     ResourceError,

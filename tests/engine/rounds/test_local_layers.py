@@ -14,7 +14,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.rounds.shard import local_layer_slices
+from dfl_unlearn.engine.rounds.shard import unaveraged_layer_slices
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
@@ -91,6 +91,6 @@ def test_names_that_do_not_fit_are_refused(layers, words):
 def test_layer_1_is_not_layer_10(name):
     layers = [torch.nn.Linear(2, 2, bias=False) for _ in range(12)]
     model = FlatModel.from_module(torch.nn.Sequential(*layers), "cross-entropy")
-    assert local_layer_slices(model, SimulationConfig(local_layers=(name,))) == [
+    assert unaveraged_layer_slices(model, SimulationConfig(local_layers=(name,))) == [
         slice(4, 8)
     ]

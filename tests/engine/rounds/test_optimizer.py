@@ -17,12 +17,12 @@ from dfl_unlearn import (
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps
 from dfl_unlearn.engine.failures.fault_models import ScheduledChurn
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.rounds.optimizer_options import optimizer_names
+from dfl_unlearn.engine.rounds.optimizer_options import torch_optimizers_by_name
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
 from dfl_unlearn.tracing.exact_influence import track_influence
-from dfl_unlearn.unlearning.certificates.fixed_point import fixed_point_violations
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import fixed_point_violations
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
@@ -141,7 +141,7 @@ def test_what_cannot_take_steps_is_refused(options, words):
 
 
 def test_every_optimizer_of_torch_works():
-    for name in optimizer_names():
+    for name in torch_optimizers_by_name():
         assert bool(trained(name, rounds=2).state.params.isfinite().all())
 
 

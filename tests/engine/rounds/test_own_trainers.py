@@ -18,7 +18,7 @@ from dfl_unlearn.engine.failures.plan import (
     SignFlip,
     Straggler,
 )
-from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.failures.round_faults import TrainingFaults
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd

@@ -5,10 +5,10 @@ import pytest
 import torch
 from networks import blobs, ring_and_star
 
+from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
-from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.models.zoo import models

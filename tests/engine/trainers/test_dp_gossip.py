@@ -19,7 +19,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.interface import PrivateSteps
-from dfl_unlearn.engine.training.privacy_spending import spend_training_budget
+from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
@@ -246,7 +246,7 @@ def test_the_charge_is_what_opacus_accounts(rate, noise, rounds, published):
 
     ledger = PrivacyLedger()
     steps = PrivateSteps(clip_norm=0.7, noise_multiplier=noise, rate=rate)
-    spend_training_budget(ledger, steps, rounds)
+    spend_training_privacy_budget(ledger, steps, rounds)
     epsilon = ledger.epsilon("*", "public", 1e-5)
     assert published * (1 - 1e-9) <= epsilon <= published * (1 + 1e-7)
     theirs = RDPAccountant()

@@ -22,10 +22,10 @@ from dfl_unlearn.engine.training.memory_estimate import (
     MemoryComponent,
     MemoryEstimate,
     format_bytes,
-    influence_memory,
+    influence_trace_memory,
+    peak_training_memory,
     retraining_memory,
     skip_memory_checks,
-    training_memory,
 )
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.models.zoo import models
@@ -79,19 +79,19 @@ def test_the_parts_are_those_of_the_state():
     model = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(40000,))
     state = 4 * model.size * 4
     config = replace(CONFIG, rounds=100, evaluate_every=50)
-    plain = training_memory(DATA, model, config, INLINE)
+    plain = peak_training_memory(DATA, model, config, INLINE)
     assert part(plain, "two buffers") == 2 * state
     assert part(plain, "checkpoints") == 8 * state
     assert "initial" not in str(plain)
     lean = replace(config, record=RecordPlan(parts=frozenset()), common_init=False)
-    lean = training_memory(DATA, model, lean, INLINE)
+    lean = peak_training_memory(DATA, model, lean, INLINE)
     assert part(lean, "initial") == 2 * state
     assert "checkpoints" not in str(lean)
     heavy = replace(config, local=LocalSteps(momentum=0.9), dtype="float64")
-    heavy = training_memory(DATA, model, heavy, INLINE)
+    heavy = peak_training_memory(DATA, model, heavy, INLINE)
     assert part(heavy, "two buffers") == 3 * 2 * state
     tracking = replace(config, trainer=GradientTracking())
-    tracking = training_memory(DATA, model, tracking, INLINE)
+    tracking = peak_training_memory(DATA, model, tracking, INLINE)
     assert part(tracking, "two buffers") == 5 * state  # two of two, and a gradient
     assert plain.total == plain.held + sum(p.nbytes for p in plain.parts)
 
@@ -104,7 +104,7 @@ def test_only_a_checkpoint_on_disk_takes_a_third_state():
     )
     state = 1000 * model.size * 4
     kept, free = (
-        training_memory(data, model, CONFIG, INLINE, stored=stored)
+        peak_training_memory(data, model, CONFIG, INLINE, stored=stored)
         for stored in (True, False)
     )
     assert part(kept, "writing") == state
@@ -117,7 +117,7 @@ def test_workers_hold_the_rows_that_cross_and_not_more():
     ring, full = (load_topology(name, n=64) for name in ("ring", "complete"))
     near, far, unknown = (
         part(
-            training_memory(data, logistic(), CONFIG, ray, topology=topology),
+            peak_training_memory(data, logistic(), CONFIG, ray, topology=topology),
             "workers' state in two buffers",
         )
         for topology in (ring, full, None)
@@ -125,8 +125,8 @@ def test_workers_hold_the_rows_that_cross_and_not_more():
     row = 4 * logistic().size
     assert near == 2 * 64 * row + 2 * 8 * row  # two ends at each of four workers
     assert far == unknown == 2 * 64 * row + 2 * 3 * 64 * row
-    inline = training_memory(data, logistic(), CONFIG, INLINE)
-    together = training_memory(data, logistic(), CONFIG, ray)
+    inline = peak_training_memory(data, logistic(), CONFIG, INLINE)
+    together = peak_training_memory(data, logistic(), CONFIG, ray)
     assert (
         together.bytes_to_allocate
         > inline.bytes_to_allocate + 4 * memory_estimate.WORKER_BYTES[0]
@@ -181,7 +181,7 @@ def test_two_hundred_thousand_large_models_are_refused_at_once(monkeypatch):
         ResourceError,
         match=r"200000 peers x 1000002 parameters need about .* TB \(20 G",
     ):
-        training_memory(many, model, CONFIG, INLINE).check()
+        peak_training_memory(many, model, CONFIG, INLINE).check()
 
 
 def test_a_reference_that_does_not_fit_is_refused_before_the_protocol(run, monkeypatch):
@@ -202,7 +202,7 @@ def test_a_reference_that_does_not_fit_is_refused_before_the_protocol(run, monke
 def test_an_exact_trace_that_does_not_fit_gives_way_to_the_bound(run, monkeypatch):
     assert best_influence(run, 1).mode == "exact"
     few, all_rounds = (
-        influence_memory(run, kept=kept).bytes_to_allocate for kept in (0, 6)
+        influence_trace_memory(run, kept=kept).bytes_to_allocate for kept in (0, 6)
     )
     assert all_rounds - few == 2 * 8 * 4 * 21 * 6
     room(monkeypatch, few / 0.8 + 1)

@@ -28,8 +28,8 @@ def calls(monkeypatch):
         monkeypatch.setattr(owner, name, counted)
 
     count(simulator, simulator.check_topology_schedule.__name__, "checks")
-    count(loop, loop.training_memory.__name__, "memory")
-    count(loop, loop.select_kernel.__name__, "kernel")
+    count(loop, loop.peak_training_memory.__name__, "memory")
+    count(loop, loop.with_auto_kernel_resolved.__name__, "kernel")
     count(SimulationConfig, "__post_init__", "config")
     return counts
 

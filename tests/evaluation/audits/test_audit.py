@@ -25,7 +25,7 @@ from dfl_unlearn.evaluation.audits.audit import (
     expected_epsilon_lower_bound,
     one_run_audit,
 )
-from dfl_unlearn.evaluation.audits.canaries import with_canaries
+from dfl_unlearn.evaluation.audits.canaries import retrain_with_canaries
 from dfl_unlearn.evaluation.audits.distinguishers import (
     NAMES,
     AdversaryKnowledge,
@@ -338,7 +338,7 @@ def test_one_run_needs_some_canaries(run):
 @pytest.mark.long
 @pytest.mark.parametrize("canaries", ["flipped", "aligned", "dirac"])
 def test_canaries_stay_inside_the_data_and_move_the_target_more(run, canaries):
-    other = with_canaries(run, REQUEST, canaries)
+    other = retrain_with_canaries(run, REQUEST, canaries)
     rows, theirs = run.data.store, other.data.store
     longest = rows.inputs.norm(dim=1).max()
     assert theirs.inputs.norm(dim=1).max() <= longest * (1 + 1e-12)

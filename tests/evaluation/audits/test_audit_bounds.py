@@ -13,7 +13,7 @@ from dfl_unlearn.errors import (
     NumericalError,
 )
 from dfl_unlearn.evaluation.audits.epsilon_bounds import (
-    best_threshold,
+    best_threshold_rule,
     epsilon_lower_bound,
     max_auditable_epsilon,
     one_run_epsilon,
@@ -184,7 +184,7 @@ def brute_force_threshold(reference, unlearned, delta, gamma):
     unlearned=st.lists(st.integers(0, 9), min_size=1, max_size=30),
 )
 def test_best_threshold_is_the_best_of_all(reference, unlearned):
-    rule = best_threshold(reference, unlearned, 1e-5, 0.3)
+    rule = best_threshold_rule(reference, unlearned, 1e-5, 0.3)
     wrong, missed = rule.errors(reference, unlearned)
     bound = epsilon_lower_bound(
         wrong, len(reference), missed, len(unlearned), 1e-5, 0.3
@@ -197,8 +197,8 @@ def test_best_threshold_is_the_best_of_all(reference, unlearned):
 def test_the_direction_of_the_score_is_found():
     rng = np.random.default_rng(0)
     low, high = rng.normal(size=50), rng.normal(size=60) + 9
-    up = best_threshold(low, high, 1e-5, 0.05)
-    down = best_threshold(high, low, 1e-5, 0.05)
+    up = best_threshold_rule(low, high, 1e-5, 0.05)
+    down = best_threshold_rule(high, low, 1e-5, 0.05)
     assert (up.above, down.above) == (True, False)
     assert up.errors(low, high) == down.errors(high, low) == (0, 0)
     assert low.max() < up.value < high.min()
@@ -206,12 +206,12 @@ def test_the_direction_of_the_score_is_found():
 
 def test_without_any_evidence_the_threshold_still_separates_best():
     # Ten replicas prove nothing at this level, but the rule must not be arbitrary.
-    rule = best_threshold([0.0] * 5, [1.0] * 4 + [0.0], 1e-5, 1e-6)
+    rule = best_threshold_rule([0.0] * 5, [1.0] * 4 + [0.0], 1e-5, 1e-6)
     assert rule.errors([0.0] * 5, [1.0] * 4 + [0.0]) == (0, 1)
 
 
 def test_infinite_scores_have_a_place():
-    rule = best_threshold([-math.inf, 0.0], [math.inf, math.inf], 1e-5, 0.05)
+    rule = best_threshold_rule([-math.inf, 0.0], [math.inf, math.inf], 1e-5, 0.05)
     assert rule.errors([-math.inf, 0.0], [math.inf, math.inf]) == (0, 0)
 
 
@@ -229,9 +229,9 @@ def test_what_cannot_be_a_count_or_a_level_is_refused():
     with pytest.raises(InvalidPrivacyParameterError, match=r"epsilon: .* got -1"):
         per_sample_guarantee(-1, 0)
     with pytest.raises(NumericalError, match=r"scores_unlearned: .* got 1 NaN"):
-        best_threshold([0.0], [math.nan], 0, 0.05)
+        best_threshold_rule([0.0], [math.nan], 0, 0.05)
     with pytest.raises(InvalidArgumentError, match=r"scores_reference: .* \(0,\)"):
-        best_threshold([], [1.0], 0, 0.05)
+        best_threshold_rule([], [1.0], 0, 0.05)
 
 
 @pytest.mark.statistical
@@ -244,7 +244,7 @@ def test_audit_coverage(half, expected):
     bounds = []
     for _ in range(300):
         reference, unlearned = rng.normal([[0], [1]], size=(2, 2 * half))
-        rule = best_threshold(reference[:half], unlearned[:half], 1e-5, 0.05)
+        rule = best_threshold_rule(reference[:half], unlearned[:half], 1e-5, 0.05)
         wrong, missed = rule.errors(reference[half:], unlearned[half:])
         bounds.append(epsilon_lower_bound(wrong, half, missed, half, 1e-5, 0.05))
     assert truth == pytest.approx(4.3771780958)
@@ -260,7 +260,7 @@ def test_choosing_and_counting_on_the_same_scores_overstates():
     same, apart = [], []
     for _ in range(400):
         reference, unlearned = rng.normal(size=(2, 80))
-        rule = best_threshold(reference[:40], unlearned[:40], 0, 0.5)
+        rule = best_threshold_rule(reference[:40], unlearned[:40], 0, 0.5)
         for found, rows in ((same, slice(40)), (apart, slice(40, None))):
             wrong, missed = rule.errors(reference[rows], unlearned[rows])
             found.append(epsilon_lower_bound(wrong, 40, missed, 40, 0, 0.5) > 0)

@@ -4,14 +4,14 @@ import numpy as np
 import pytest
 
 from dfl_unlearn.errors import InvalidArgumentError, NumericalError
-from dfl_unlearn.evaluation.audits.noise_checks import (
+from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
     TOLERANCE,
-    correlation_limit,
+    chance_correlation_threshold,
     degrees_of_freedom,
     largest_correlation,
+    mean_distance_and_noise_part,
     measured_std,
-    shift_of_means,
 )
 
 
@@ -41,7 +41,7 @@ def test_a_right_std_passes_and_a_factor_does_not():
 @pytest.mark.statistical
 def test_independent_sources_stay_below_the_limit_and_equal_ones_do_not():
     # 1000 draws of 5 sources: at 5 % between 24 and 80 alarms, 4 standard errors.
-    limit = correlation_limit(degrees_of_freedom(draw(20, 5, 10)), 5, 0.05)
+    limit = chance_correlation_threshold(degrees_of_freedom(draw(20, 5, 10)), 5, 0.05)
     alarms = [
         largest_correlation(draw(20, 5, 10, seed=seed)) > limit for seed in range(1000)
     ]
@@ -65,12 +65,14 @@ def test_the_shift_is_found_within_its_slack():
     wrong = 0
     for seed in range(300):
         reference, unlearned = draw(2, 30, 4, seed=seed) * 0.5
-        shift, slack = shift_of_means(reference, unlearned + 0.3, 0.5, 0.05)
+        shift, slack = mean_distance_and_noise_part(
+            reference, unlearned + 0.3, 0.5, 0.05
+        )
         wrong += shift - slack > 0.6  # the true shift, 0.3 in each of 4 coordinates
     assert wrong < 30
-    shift, slack = shift_of_means(reference, unlearned + 3.0, 0.5, 1e-3)
+    shift, slack = mean_distance_and_noise_part(reference, unlearned + 3.0, 0.5, 1e-3)
     assert shift - slack > 4
-    assert shift_of_means(reference, reference, 0.0, 0.05) == (0, 0)
+    assert mean_distance_and_noise_part(reference, reference, 0.0, 0.05) == (0, 0)
 
 
 def test_what_cannot_be_measured_is_refused():
@@ -81,4 +83,4 @@ def test_what_cannot_be_measured_is_refused():
     with pytest.raises(InvalidArgumentError, match=r"two sources, got \(5, 1, 2\)"):
         largest_correlation(draw(5, 1, 2))
     with pytest.raises(InvalidArgumentError, match=r"\(5, 2\) and \(5, 3\)"):
-        shift_of_means(draw(5, 2), draw(5, 3), 1.0, 0.05)
+        mean_distance_and_noise_part(draw(5, 2), draw(5, 3), 1.0, 0.05)

@@ -10,7 +10,7 @@ from sweep_base import tiny
 
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.experiment.sweeps import Sweep, process_pool, run_sweep
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 PROGRAM = """
 import sys

@@ -10,9 +10,9 @@ import pytest
 from sweep_base import forgetting, tiny
 
 from dfl_unlearn.errors import ConfigError, InvalidArgumentError
-from dfl_unlearn.experiment import experiment_from_dict, to_config
+from dfl_unlearn.experiment import experiment_from_dict, experiment_to_dict
 from dfl_unlearn.experiment.sweeps import Sweep, case_name, load_sweep
-from dfl_unlearn.experiment.sweeps.axes import split_values
+from dfl_unlearn.experiment.sweeps.axes import split_at_top_level_commas
 from dfl_unlearn.experiment.sweeps.plan import MAX_ERRORS
 
 
@@ -22,7 +22,7 @@ def seen(sweep, *keys):
     for case in sweep.cases():
         row = []
         for key in keys:
-            at = to_config(case.experiment)
+            at = experiment_to_dict(case.experiment)
             for part in key.split("."):
                 at = at[int(part)] if isinstance(at, list) else at[part]
             row.append(at)
@@ -87,7 +87,7 @@ def test_a_seed_reaches_every_section(as_experiment):
 
 def test_a_resolved_configuration_is_swept_like_the_file_it_came_from():
     base = forgetting(seed=5)
-    resolved = to_config(experiment_from_dict(base))
+    resolved = experiment_to_dict(experiment_from_dict(base))
     names = [
         [case.name for case in Sweep(base=b, axes={}, seeds=(1, 2)).cases()]
         for b in (base, resolved, experiment_from_dict(base))
@@ -337,7 +337,7 @@ def test_a_word_without_key_or_value_is_refused(tmp_path, word):
     ],
 )
 def test_values_are_split_at_commas_outside_of_everything(text, parts):
-    assert split_values(text) == parts
+    assert split_at_top_level_commas(text) == parts
 
 
 def test_the_file_that_the_document_shows_is_a_sweep(tmp_path):

@@ -20,7 +20,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment.sweeps import Sweep, failed_cases, run, run_sweep
 from dfl_unlearn.experiment.sweeps.progress import SweepProgress, format_duration
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run
 
@@ -327,7 +327,7 @@ def test_workers_end_with_a_program_that_cannot_go_on(tmp_path, monkeypatch):
     def full(*_):
         raise StoreWriteError("no space left")
 
-    monkeypatch.setattr(run, "write_failure", full)
+    monkeypatch.setattr(run, "append_failure_to_log", full)
     failing = Sweep(base=tiny(), axes=NETWORKS, seeds=(0, 1))
     with pytest.raises(StoreWriteError):
         run_sweep(failing, tmp_path / "a", jobs=2)
@@ -408,10 +408,10 @@ def test_a_program_without_a_guard_is_told_so(tmp_path):
 def test_a_lock_that_is_there_is_never_replaced(tmp_path):
     """Two programs that begin one folder at once must lock the same file."""
     place = tmp_path / "lock"
-    run._make_lock(place)
+    run._ensure_lock_file(place)
     before = place.stat().st_ino
     with RunFolder(tmp_path).locked():
-        run._make_lock(place)
+        run._ensure_lock_file(place)
         assert place.stat().st_ino == before
         with pytest.raises(RunLockedError), RunFolder(tmp_path).locked():
             pass

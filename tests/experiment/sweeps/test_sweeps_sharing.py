@@ -15,7 +15,7 @@ from sweep_base import forgetting
 from dfl_unlearn import compare, load_run, resume, unlearn
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.experiment.sweeps import Sweep, failed_cases, run_sweep
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation import resuming, simulator
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache import training_key
@@ -182,7 +182,7 @@ def test_changed_rows_or_code_and_other_users_do_not_share(
     assert not trains("same")
     rows /= 2
     assert trains("rows")
-    monkeypatch.setattr(training_key, "_source_digest", lambda: "edited")
+    monkeypatch.setattr(training_key, "_package_source_digest", lambda: "edited")
     assert trains("code")
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     assert trains("user")

@@ -43,7 +43,7 @@ from dfl_unlearn.language.multimodal.tiny import (
 from dfl_unlearn.language.texts import PromptTemplate
 from dfl_unlearn.language.tiny import TinySpec, authors
 from dfl_unlearn.language.tiny import untrained as untrained_text
-from dfl_unlearn.language.training.steps import TextSteps
+from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 
 WHO, *OTHERS = concepts()

@@ -19,7 +19,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
     DiagonalFisher,
     Objective,
     PerSampleGradients,
-    label_distribution,
+    predictive_label_probabilities,
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
@@ -147,7 +147,7 @@ def test_the_empirical_diagonal_is_that_of_the_dense_one(kind):
 
 def test_the_labels_of_a_row_share_its_weight():
     model = mlp()
-    pairs = label_distribution(model, model.predict(start(model), ROWS))
+    pairs = predictive_label_probabilities(model, model.predict(start(model), ROWS))
     np.testing.assert_allclose(sum(share for _, share in pairs), 1.0, rtol=1e-14)
 
 

@@ -9,7 +9,7 @@ from dfl_unlearn.errors import (
     NonPositiveCurvatureError,
     SolverNotConvergedError,
 )
-from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.models.curvature.objective_and_operators import (
     DiagonalFisher,
     EmpiricalFisher,

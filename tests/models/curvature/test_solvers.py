@@ -6,7 +6,7 @@ import torch
 from networks import blobs, l6_data, logistic4
 
 from dfl_unlearn.errors import NonPositiveCurvatureError, SolverDivergedError
-from dfl_unlearn.models.curvature.linear_solvers import lissa, woodbury
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import lissa, woodbury_solve
 from dfl_unlearn.models.curvature.newton import descend
 from dfl_unlearn.models.curvature.objective_and_operators import (
     EmpiricalFisher,
@@ -196,7 +196,7 @@ def test_the_inverse_by_samples_is_the_dense_one(rows, damping):
     rng = np.random.default_rng(rows)
     g, w = rng.standard_normal((rows, 20)), rng.random(rows)
     b = rng.standard_normal(20)
-    found = woodbury(*map(torch.from_numpy, (g, w, b)), damping=damping)
+    found = woodbury_solve(*map(torch.from_numpy, (g, w, b)), damping=damping)
     expected = np.linalg.inv(damping * np.eye(20) + (w[:, None] * g).T @ g) @ b
     np.testing.assert_allclose(found, expected, rtol=1e-10)
 
@@ -204,7 +204,7 @@ def test_the_inverse_by_samples_is_the_dense_one(rows, damping):
 def test_an_inverse_by_samples_needs_damping():
     g, b = torch.ones(1, 3).double(), torch.ones(3).double()
     with pytest.raises(NonPositiveCurvatureError, match="got 0"):
-        woodbury(g, torch.ones(1).double(), b, damping=0.0)
+        woodbury_solve(g, torch.ones(1).double(), b, damping=0.0)
 
 
 @pytest.mark.parametrize("name", ["logistic", "mlp"])

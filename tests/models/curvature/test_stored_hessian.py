@@ -9,8 +9,8 @@ from scipy.special import softmax
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.models import linearized
-from dfl_unlearn.models.curvature.stored.hessian import (
-    hessian_sums,
+from dfl_unlearn.models.curvature.stored.newton_step import (
+    gradient_and_hessian_sums,
     newton_step,
     newton_step_error_bound,
     rounding_error_bound,
@@ -49,8 +49,10 @@ def step_without(x, y, classes, l2, start, removed):
     model = logistic((x.shape[1],), classes, l2=l2, bias=False)
     store = TensorBatch(torch.from_numpy(x), torch.from_numpy(y))
     theta, n = torch.from_numpy(start.ravel()), len(y)
-    total, maxima = hessian_sums(model, store, np.ones(n, dtype=bool), theta)
-    part, _ = hessian_sums(model, store, np.arange(n) < removed, theta)
+    total, maxima = gradient_and_hessian_sums(
+        model, store, np.ones(n, dtype=bool), theta
+    )
+    part, _ = gradient_and_hessian_sums(model, store, np.arange(n) < removed, theta)
     sums = (total - part) / (n - removed)
     found = newton_step(
         model, sums, theta, maxima, rounding=rounding_error_bound(model, n)
@@ -78,7 +80,7 @@ def test_the_oracle_values():
     model = logistic((3,), 3, l2=0.05, bias=False)
     store = TensorBatch(torch.from_numpy(x), torch.from_numpy(y))
     theta = torch.from_numpy(start.ravel())
-    sums = hessian_sums(model, store, i >= 5, theta)[0] / 195
+    sums = gradient_and_hessian_sums(model, store, i >= 5, theta)[0] / 195
     step = newton_step(model, sums, theta, torch.tensor([1.0, 2.0]), rounding=0.0)
     assert step.distance == pytest.approx(6.548805e-4, rel=1e-6)
     assert a_priori(5, 200, 0.05) == pytest.approx(8.331062, rel=1e-6)
@@ -121,7 +123,7 @@ def test_the_sums_are_those_of_automatic_differentiation(model):
     y = x[:, 0] if model.loss_name == "squared-error" else torch.arange(9) % 2
     theta = torch.randn(model.size, generator=draws, dtype=torch.float64)
     selected = np.arange(9) != 4
-    sums, _ = hessian_sums(model, TensorBatch(x, y), selected, theta)
+    sums, _ = gradient_and_hessian_sums(model, TensorBatch(x, y), selected, theta)
 
     def loss(params):
         return model.sample_losses(params, (x[selected], y[selected])).sum()
@@ -139,8 +141,10 @@ def test_a_sample_that_dominates_the_sums_cannot_hide_in_their_rounding(size):
     x[0] *= size
     store = TensorBatch(torch.from_numpy(x), torch.from_numpy(y))
     theta = torch.ones(3, dtype=torch.float64)
-    total, maxima = hessian_sums(model, store, np.ones(20, dtype=bool), theta)
-    part, _ = hessian_sums(model, store, np.arange(20) == 0, theta)
+    total, maxima = gradient_and_hessian_sums(
+        model, store, np.ones(20, dtype=bool), theta
+    )
+    part, _ = gradient_and_hessian_sums(model, store, np.arange(20) == 0, theta)
     rounding = rounding_error_bound(model, 20)
     step = newton_step(model, (total - part) / 19, theta, maxima, rounding=rounding)
     target = np.linalg.solve(x[1:].T @ x[1:] + 1.9 * np.eye(3), x[1:].T @ y[1:])

@@ -14,8 +14,8 @@ from dfl_unlearn.reporting.html.document import (
     chart,
     document,
     escape_for_plotly,
-    json_numbers,
     log_axis,
+    round_for_json,
 )
 
 CSS = files("dfl_unlearn.reporting.html").joinpath("page.css").read_text("utf-8")
@@ -90,7 +90,7 @@ def test_no_text_in_the_data_of_a_figure_ends_its_element():
 def test_a_number_that_is_not_finite_is_refused_or_left_out():
     with pytest.raises(ValueError, match="not JSON compliant"):
         chart(example(data=[{"y": [math.nan]}]))
-    assert json_numbers([1 / 3, math.inf, math.nan]) == [0.33333, None, None]
+    assert round_for_json([1 / 3, math.inf, math.nan]) == [0.33333, None, None]
 
 
 def test_a_user_s_text_is_no_markup_for_plotly():

@@ -8,13 +8,15 @@ from results.handmade import made_outcome, made_run
 
 from dfl_unlearn import SimulationConfig, load_topology, simulate
 from dfl_unlearn.reporting.html.runs import interactive_topology
-from dfl_unlearn.reporting.html.runs.interactive_topology import network_chart
+from dfl_unlearn.reporting.html.runs.interactive_topology import (
+    topology_influence_chart,
+)
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.figures.influence import (
     influence_scale_floor,
     log_spaced_trace_rows,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 
 
@@ -30,7 +32,7 @@ def view():
 
 
 def test_a_byte_keeps_a_share_within_a_few_percent_and_nothing_as_nothing(view):
-    extra, trace = network_chart(view, None).extra, view.influence()
+    extra, trace = topology_influence_chart(view, None).extra, view.influence()
     rows = np.searchsorted(trace.rounds, extra["rounds"])
     shares = trace.shares()[rows]
     low = influence_scale_floor(7)
@@ -62,7 +64,7 @@ def test_many_peers_keep_one_source_and_say_so(monkeypatch):
 
 def test_the_finding_is_told_in_numbers_of_the_trace(view):
     trace = view.influence()
-    words = network_chart(view, None).alt
+    words = topology_influence_chart(view, None).alt
     assert "7 peers and 7 edges" in words
     assert f"over {trace.effective_spread()[-1]:.1f} after round 30" in words
     assert f"in round {trace.front(0.1).max():.0f}." in words
@@ -70,7 +72,7 @@ def test_the_finding_is_told_in_numbers_of_the_trace(view):
 
 def test_arrival_rounds_are_those_of_all_rounds_not_of_the_frames(view, monkeypatch):
     monkeypatch.setattr(interactive_topology, "MOST_FRAMES", 2)
-    extra = network_chart(view, None).extra
+    extra = topology_influence_chart(view, None).extra
     assert extra["rounds"] == [1, 30]
     assert extra["ownArrival"] == [1, 1, 1, 2, 3, 3, 2]
 
@@ -79,7 +81,7 @@ def test_peers_stand_where_their_graph_has_them():
     graph = nx.path_graph(3)
     nx.set_node_attributes(graph, {0: (0, 0), 1: (1, 1), 2: (4, 0)}, "pos")
     run = made_run(n=3).replaced(topology=Topology.from_graph(graph))
-    peers = network_chart(ResultsView.of(run), None).data[-2]
+    peers = topology_influence_chart(ResultsView.of(run), None).data[-2]
     assert (peers["x"], peers["y"]) == ([-1, -0.5, 1], [-0.25, 0.25, -0.25])
 
 
@@ -89,7 +91,7 @@ def test_the_page_of_64_peers_and_200_rounds_stays_below_3_megabytes():
     run = simulate(load_topology("torus", n=64), blobs([4] * 64), "logistic", config)
     view = ResultsView.of(run)
     page = report_page(view)
-    assert 50 < len(interactive_topology.slider_rows(view.influence())) <= 120
+    assert 50 < len(interactive_topology.slider_trace_rows(view.influence())) <= 120
     assert '"pairs":' in page
     assert len(page.encode()) < 3e6
 
@@ -98,7 +100,7 @@ def test_the_smallest_share_never_has_the_colour_of_nothing():
     for n in range(2, 100):
         stops = interactive_topology.influence_colours(n)
         empty = max(at for at, colour in stops if colour == "var(--unreached)")
-        places = 1 - interactive_topology.colour_levels(
+        places = 1 - interactive_topology.log_colour_levels(
             np.array([0, 1e-30]), n
-        ) / interactive_topology.scale_floor(n)
+        ) / interactive_topology.colour_scale_floor(n)
         assert places[0] < empty < places[1]

@@ -11,7 +11,7 @@ from dfl_unlearn.reporting.plots import draw
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.figures import influence_matrix as sources
 from dfl_unlearn.reporting.results.figures.influence_matrix import pairwise_influence
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.tracing import exact_influence

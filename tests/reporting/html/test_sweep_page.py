@@ -23,14 +23,16 @@ from dfl_unlearn.experiment.sweeps import Sweep, load_sweep
 from dfl_unlearn.experiment.sweeps.plan_file import serialize_plan
 from dfl_unlearn.reporting.html.sweep import sweep_page
 from dfl_unlearn.reporting.html.sweeps import explorer, tables
-from dfl_unlearn.reporting.html.sweeps.guarantee_markers import palette
+from dfl_unlearn.reporting.html.sweeps.markers_and_menus import protocol_colours
 from dfl_unlearn.reporting.report import write_report
 from dfl_unlearn.reporting.results.figures.sweep_data import (
     SweepLines,
     format_axis_values,
 )
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import privacy_panels
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+    utility_vs_epsilon_panels,
+)
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 
 def page_of(root, **options):
@@ -178,7 +180,7 @@ def test_an_axis_of_other_protocols_splits_no_curve_where_seeds_failed(tmp_path)
         attempts=attempts,
         skip=(1,),
     )
-    (panel,) = privacy_panels(SweepLines(SweepView.open(root)))
+    (panel,) = utility_vs_epsilon_panels(SweepLines(SweepView.open(root)))
     assert panel.name == ""
 
 
@@ -205,7 +207,7 @@ def test_joined_trainings_are_compared_though_each_has_its_own_retraining(tmp_pa
                 attempts=attempts,
             )
         )
-    (panel,) = privacy_panels(SweepLines(SweepView.join(roots)))
+    (panel,) = utility_vs_epsilon_panels(SweepLines(SweepView.join(roots)))
     assert [curve.name for curve in panel.curves] == [
         "newton-fisher",
         "fine-tune",
@@ -423,7 +425,7 @@ def main_of(arguments):
 
 
 def test_eight_protocols_have_eight_colours_of_the_style_sheet():
-    colours = palette([f"protocol-{k}" for k in range(8)]).values()
+    colours = protocol_colours([f"protocol-{k}" for k in range(8)]).values()
     assert len(set(colours)) == 8
     css = (files("dfl_unlearn.reporting.html") / "page.css").read_text()
     for colour in colours:

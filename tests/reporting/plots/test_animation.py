@@ -8,10 +8,10 @@ import pytest
 from PIL import Image
 
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, StoreWriteError
-from dfl_unlearn.reporting.plots import animation
+from dfl_unlearn.reporting.plots import influence_animation
 from dfl_unlearn.reporting.plots._style import INFLUENCE
-from dfl_unlearn.reporting.plots.animation import write_influence_gif
 from dfl_unlearn.reporting.plots.influence import trace_title
+from dfl_unlearn.reporting.plots.influence_animation import write_influence_gif
 from dfl_unlearn.reporting.plots.paper import video
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power
@@ -71,7 +71,7 @@ def test_a_peer_has_the_colour_of_its_share_and_white_before_it_is_reached(
     ring, tmp_path, monkeypatch
 ):
     drawn = []
-    real = animation.draw_network
+    real = influence_animation.draw_topology_with_influence
 
     def watch(axes, *args, **fields):
         real(axes, *args, **fields)
@@ -79,12 +79,12 @@ def test_a_peer_has_the_colour_of_its_share_and_white_before_it_is_reached(
             text.remove()
         drawn.append(axes)
 
-    monkeypatch.setattr(animation, "draw_network", watch)
+    monkeypatch.setattr(influence_animation, "draw_topology_with_influence", watch)
     topology, trace = ring
     path = write_influence_gif(topology, trace, tmp_path / "a.gif", rounds=[2, 60])
     frames = opened(path)[1]
-    places = animation.node_positions(topology, 3)
-    norm = animation.influence_scale(8)
+    places = influence_animation.node_positions(topology, 3)
+    norm = influence_animation.log_influence_colour_scale(8)
     for frame, t in zip(frames, (2, 60), strict=True):
         shares = trace.shares()[t - 1]
         x, y = drawn[0].transData.transform(places).T.round().astype(int)
@@ -103,7 +103,7 @@ def test_a_peer_has_the_colour_of_its_share_and_white_before_it_is_reached(
 @pytest.mark.parametrize("frames", [2, 7, 24])
 def test_rounds_are_dense_at_first_and_reach_the_end(count, frames):
     trace = mixing_power(load_topology("ring", n=5), 0, count)
-    rows = animation._log_spaced_rows(trace, frames)
+    rows = influence_animation._log_spaced_rows(trace, frames)
     assert len(rows) == min(frames, count)
     assert rows[0] == 0
     assert rows[-1] == count - 1
@@ -116,8 +116,10 @@ def test_rounds_before_any_influence_are_skipped(ring):
     _, trace = ring
     norms = trace.norms.copy()
     norms[:5] = 0
-    assert animation._log_spaced_rows(replace(trace, norms=norms), 4)[0] == 5
-    assert animation._log_spaced_rows(replace(trace, norms=0 * norms), 4)[0] == 0
+    assert influence_animation._log_spaced_rows(replace(trace, norms=norms), 4)[0] == 5
+    assert (
+        influence_animation._log_spaced_rows(replace(trace, norms=0 * norms), 4)[0] == 0
+    )
 
 
 def test_colours_are_found_exactly():

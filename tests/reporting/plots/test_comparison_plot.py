@@ -10,7 +10,7 @@ from matplotlib.text import Text
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.benchmark import MINIMUM, Line, compare
 from dfl_unlearn.reporting.plots._style import STYLE
-from dfl_unlearn.reporting.plots.benchmark import gap_against_cost
+from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import gap_against_cost
 
 METHODS = ("salun", "salun + dual", "r2d", "ssd", "scrub", "sfron", "fine-tune")
 

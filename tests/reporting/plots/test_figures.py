@@ -26,8 +26,8 @@ from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.paper.text_wrapping import wrap_to_width
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import node_positions, select_snapshot_rows
-from dfl_unlearn.reporting.results.figures.training import score_curves
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.figures.training import score_curves_on_test_set
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.influence_trace import mixing_power
 
 
@@ -282,7 +282,7 @@ def test_every_request_has_a_retrained_network_of_its_own():
         last = replace(run.history, accuracy=np.full_like(run.history.accuracy, score))
         reference = replace(outcome.reference, history=last)
         outcomes.append(replace(outcome, reference=reference))
-    shown = score_curves(ResultsView.of(outcomes)).final
+    shown = score_curves_on_test_set(ResultsView.of(outcomes)).final
     means = {one.name: one.mean for one in shown}
     assert list(means) == [
         "before",

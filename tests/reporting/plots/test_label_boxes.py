@@ -16,8 +16,8 @@ from results.made_sweep import claimed, make_sweep, row
 from dfl_unlearn.reporting.plots import plot
 from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.sweep import SweepView
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.topology.graph import Topology
 
 pytestmark = pytest.mark.long

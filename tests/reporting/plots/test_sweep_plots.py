@@ -18,8 +18,8 @@ from dfl_unlearn.reporting.plots.sweeps import (
     privacy_utility,
     save_sweep_figures,
 )
-from dfl_unlearn.reporting.results.figures.sweep_metric_curves import choose_scale
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.figures.sweep_metric_curves import choose_axis_scale
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 EPSILON = "unlearning.0.epsilon"
 CLAIMS = {"newton-fisher": "certified", "fine-tune": "heuristic", "scrub": None}
@@ -181,7 +181,7 @@ def test_heat_refuses_to_average_over_another_axis(tmp_path):
     ],
 )
 def test_even_ratios_stand_on_a_logarithmic_scale(values, kind):
-    assert choose_scale(values).kind == kind
+    assert choose_axis_scale(values).kind == kind
 
 
 @pytest.mark.parametrize("plot", ["privacy", "front", "lines", "heat"])

@@ -5,7 +5,7 @@ from itertools import product
 
 from results.handmade import certificate
 
-from dfl_unlearn._core.files.atomic import to_json
+from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.files.checksummed_lines import encode_line
 
 

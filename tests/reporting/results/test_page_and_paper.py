@@ -21,8 +21,8 @@ from dfl_unlearn.reporting.plots.sweeps import (
     privacy_utility,
 )
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.sweep import SweepView
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 EPSILON = "unlearning.0.epsilon"
 

@@ -11,7 +11,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.view import evaluate
-from dfl_unlearn.reporting.results.view import ResultsView, plain
+from dfl_unlearn.reporting.results.run_view import ResultsView, plain
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.tracing.influence_trace import influence_trace, mixing_power

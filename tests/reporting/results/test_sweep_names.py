@@ -3,9 +3,13 @@ from results.sweep_samples import privacy_sweep
 
 from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines
 from dfl_unlearn.reporting.results.figures.sweep_labels import axis_display_names
-from dfl_unlearn.reporting.results.figures.sweep_metric_curves import axis_curves
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import privacy_panels
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.figures.sweep_metric_curves import (
+    protocol_curves_along_axis,
+)
+from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+    utility_vs_epsilon_panels,
+)
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 PLANS = [{"base": {"unlearning": [{"use": u} for u in ("scrub", "rr-du", "rr-du")]}}]
 BOTH = "unlearning.0.epsilon,unlearning.1.epsilon"
@@ -37,10 +41,10 @@ def test_spreads_are_bands_only_where_no_two_meet(tmp_path, step, band):
 
     root = privacy_sweep(tmp_path / "made", seeds=(0, 1), values=values)
     sweep = SweepLines(SweepView.open(root))
-    curves = privacy_panels(sweep)[0].curves
+    curves = utility_vs_epsilon_panels(sweep)[0].curves
     assert [curve.band for curve in curves] == [band] * 3
     assert [curve.aside for curve in curves] == ([0] * 3 if band else [-0.5, 0.5, 0])
     ring = {"topology": sweep.places[0][0]}
-    along = axis_curves(sweep, "test-accuracy", BOTH, ring)
+    along = protocol_curves_along_axis(sweep, "test-accuracy", BOTH, ring)
     assert along.scale.name == "epsilon"
     assert [curve.band for curve in along.curves] == [band] * 3

@@ -12,7 +12,7 @@ from results.made_sweep import claimed, complete, make_case, make_sweep, per_pee
 
 from dfl_unlearn._core.files.checksummed_lines import encode_line
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 EPSILONS = [0.5, 2.0]
 # Test accuracy of two peers, by epsilon and seed.

@@ -13,7 +13,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
     UnsupportedFormatError,
 )
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 TABLES = ["table.csv", "table.parquet", "rows.csv", "rows.parquet", "cases.csv"]
 

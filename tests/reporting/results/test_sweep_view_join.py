@@ -7,7 +7,7 @@ import pytest
 from results.made_sweep import complete, make_sweep, row
 
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 BASE = {"seed": 0, "training": {"rounds": 10, "seed": 0}, "topology": {"n": 8}}
 

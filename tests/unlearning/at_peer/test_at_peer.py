@@ -34,7 +34,10 @@ from dfl_unlearn.unlearning.methods.sisa import Sisa
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import Reentry
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import GOSSIP, AtPeer
-from dfl_unlearn.unlearning.requests.dilution import dilution_weights, right_share
+from dfl_unlearn.unlearning.requests.correction_dilution import (
+    dilution_weights,
+    right_share,
+)
 from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     LocalOutcome,

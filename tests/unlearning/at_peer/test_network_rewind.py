@@ -41,8 +41,8 @@ from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.at_peer.rewind_certificate import (
-    network_sensitivity,
-    smallest_eigenvalue,
+    eigenvalue_lower_bound,
+    rewind_sensitivity_bound,
 )
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
@@ -239,7 +239,7 @@ def test_the_bound_is_never_below_the_true_distance(form):
         kept = without(peers, owner, gone)
         smooth = max(float((x**2).sum(1).max()) for x, _ in peers)
         slope = float(np.linalg.norm(peers[owner][0], axis=1).max())
-        rate = min(0.1, 0.99 * (1 + smallest_eigenvalue(topology)) / smooth)
+        rate = min(0.1, 0.99 * (1 + eigenvalue_lower_bound(topology)) / smooth)
         start = np.tile(rng.standard_normal(3), (6, 1))
         trained = descend(start, peers, w, rate, T, form)
         retrained = descend(start, kept, w, rate, T, form)[-1]
@@ -249,7 +249,7 @@ def test_the_bound_is_never_below_the_true_distance(form):
             end = descend(trained[T - k], kept, w, rate, k, form)[-1]
             true = np.linalg.norm(end - retrained)
             for regime in ("nonconvex", "convex"):
-                bound = network_sensitivity(
+                bound = rewind_sensitivity_bound(
                     topology=topology,
                     form=form,
                     local_steps=1,
@@ -269,7 +269,7 @@ def test_the_bound_is_never_below_the_true_distance(form):
 def test_one_peer_alone_has_the_bound_for_one_model():
     fields = {"learning_rate": 0.1, "smoothness": 2.0, "gradient_bound": 1.5}
     for regime, mu in (("nonconvex", 0.0), ("convex", 0.0), ("strongly_convex", 0.5)):
-        found = network_sensitivity(
+        found = rewind_sensitivity_bound(
             topology=Topology.single(),
             form="atc",
             local_steps=3,
@@ -304,8 +304,8 @@ def test_several_owners_add_up_in_squares():
         "smoothness": 2.0,
         "gradient_bound": 1.5,
     }
-    three = network_sensitivity(forgotten=np.array([0.3, 0, 0, 0]), **fields)
-    five = network_sensitivity(forgotten=np.array([0.3, 0.4, 0, 0]), **fields)
+    three = rewind_sensitivity_bound(forgotten=np.array([0.3, 0, 0, 0]), **fields)
+    five = rewind_sensitivity_bound(forgotten=np.array([0.3, 0.4, 0, 0]), **fields)
     assert five / three == pytest.approx(5 / 3, rel=1e-12)
 
 
@@ -324,7 +324,7 @@ def test_a_convex_loss_helps_only_where_a_round_does_not_stretch(
     form, steps, rate, fits
 ):
     def bound():
-        return network_sensitivity(
+        return rewind_sensitivity_bound(
             topology=load_topology("ring", n=4),
             form=form,
             local_steps=steps,
@@ -348,7 +348,7 @@ def test_the_smallest_eigenvalue_is_bounded_from_below():
     topology = load_topology("ring", n=4)
     exact = np.linalg.eigvalsh(topology.weights.toarray())[0]
     assert exact == pytest.approx(-1 / 3)
-    assert exact - 1e-9 < smallest_eigenvalue(topology) <= exact
+    assert exact - 1e-9 < eigenvalue_lower_bound(topology) <= exact
 
 
 # --- the claim --------------------------------------------------------------------

@@ -7,7 +7,7 @@ import torch
 from worlds import BOUND, asked_in, trained
 
 from dfl_unlearn import simulate, unlearn
-from dfl_unlearn.accounting.noise.release import keyed_noise
+from dfl_unlearn.accounting.noise.release import simulated_unit_noise
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import (
     GroupPrivacyError,
@@ -41,7 +41,7 @@ def test_the_gradient_on_what_is_kept_is_the_noise_that_was_charged(network):
     keep = torch.tensor(data.keep).view(data.n, -1)
     loss = ((losses * keep).sum(1) / keep.sum(1)).mean() + 0.05 * theta @ theta
     (entry,) = outcome.ledger.entries
-    noise = claim.noise_std * keyed_noise(entry, theta.shape, run.rng)
+    noise = claim.noise_std * simulated_unit_noise(entry, theta.shape, run.rng)
     left = torch.autograd.grad(loss, theta)[0] + noise
     assert left.norm() <= claim.delta * claim.sensitivity  # or stopping would show
     assert claim.sensitivity < noise.norm() / 30

@@ -18,10 +18,10 @@ from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.tracing.influence_trace import resolvent_weights
-from dfl_unlearn.unlearning.certificates.fixed_point import (
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
+    newton_solve_fixed_point,
     solve_newton_system_by_gossip,
-    stacked_newton,
 )
 from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
@@ -124,7 +124,9 @@ def test_descent_to_delete_has_the_known_distance_and_bound(
     np.testing.assert_allclose(found, bound, atol=5e-9)
     start = PeerState(params=trained.state.params, round=trained.state.round)
     state, _ = continue_training(trained, data, start, rounds)
-    rest = stacked_newton(equation, state.params, target=1e-16, tolerance=1e-16)
+    rest = newton_solve_fixed_point(
+        equation, state.params, target=1e-16, tolerance=1e-16
+    )
     distance = float((state.params - rest.state).norm())
     np.testing.assert_allclose(distance, true, atol=5e-10)
 
@@ -158,7 +160,9 @@ def test_the_bounds_are_never_below_the_true_distance(
     )
     left = run.data.without(request)
     equation = FixedPointEquation(run, left)
-    path = stacked_newton(equation, run.state.params, target=1e-13, tolerance=1e-2)
+    path = newton_solve_fixed_point(
+        equation, run.state.params, target=1e-13, tolerance=1e-2
+    )
     assert path.residuals[-1] <= 1e-13
     start = PeerState(params=run.state.params, round=10)
     state, _ = continue_training(run, left, start, rounds)

@@ -18,8 +18,8 @@ import torch
 from worlds import watching
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
-from dfl_unlearn.data.coalesce import coalesce
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.merge_requests import coalesce
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.errors import ResidualExceedsCapError

@@ -6,7 +6,7 @@ import torch
 from networks import blobs
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 

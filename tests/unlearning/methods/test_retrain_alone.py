@@ -21,7 +21,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 
 SHORT = TrainingRecipe(epochs=3, batch_size=10)
 

@@ -6,14 +6,14 @@ from alternating_tasks import gradient, loop, losses, same, task_of
 
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.sfron import SfRon, adaptive_loss
+from dfl_unlearn.unlearning.methods.sfron import SfRon, inverse_loss_weighted_mean
 
 ROWS = torch.tensor([0.5, 2.0, 0.1], dtype=torch.float64)
 
 
 def test_weights_and_value_are_those_of_the_oracle():
     rows = ROWS.clone().requires_grad_()
-    value = adaptive_loss(rows, 0.5)
+    value = inverse_loss_weighted_mean(rows, 0.5)
     assert float(value.detach()) == pytest.approx(0.46134246, rel=1e-7)
     value.backward()  # weights are constants: the gradient is the weights
     assert rows.grad.tolist() == pytest.approx(
@@ -22,13 +22,15 @@ def test_weights_and_value_are_those_of_the_oracle():
 
 
 def test_without_a_power_it_is_the_mean():
-    assert float(adaptive_loss(ROWS, 0.0)) == pytest.approx(float(ROWS.mean()))
+    assert float(inverse_loss_weighted_mean(ROWS, 0.0)) == pytest.approx(
+        float(ROWS.mean())
+    )
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_a_row_without_any_loss_does_not_break_it(dtype):
     rows = torch.tensor([0.0, 1.0, 1e-30], dtype=dtype).requires_grad_()
-    adaptive_loss(rows, 0.5).backward()
+    inverse_loss_weighted_mean(rows, 0.5).backward()
     assert rows.grad.isfinite().all()
     assert float(rows.grad.sum()) == pytest.approx(1.0)
 

@@ -15,7 +15,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.sisa import Sisa, SisaEnsemble
 from dfl_unlearn.unlearning.single_model.interface import Budget
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 
 MOMENTUM = LocalOptimizer(learning_rate=0.1, momentum=0.9)
 SHORT = TrainingRecipe(epochs=4, batch_size=4, optimizer=MOMENTUM)

@@ -19,20 +19,20 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
+from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.data_directory import search_folders
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.curvature import natural_gradient
+from dfl_unlearn.models.curvature import natural_gradient_refit
 from dfl_unlearn.models.curvature.kronecker_preconditioner import KroneckerHessian
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.running_fisher import RunningFisher
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import linear, logistic
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.protocols.newton import correction_path
+from dfl_unlearn.unlearning.protocols.newton import correction_solvers
 
 DATA = blobs([30, 20, 25, 25])
 REQUEST = ForgetRequest.samples(peer=3, fraction=0.2)
@@ -108,7 +108,7 @@ def test_the_product_is_the_hessian_for_one_output_or_even_odds(classes, size, b
 
 def test_newton_steps_finish_where_quasi_newton_steps_fall_short(small, monkeypatch):
     assert unlearn(small, REQUEST, NewtonFisher()).cost.hvps == 0
-    monkeypatch.setattr(correction_path, "_QUASI_NEWTON_STEPS", 2)
+    monkeypatch.setattr(correction_solvers, "_QUASI_NEWTON_STEPS", 2)
     outcome = unlearn(small, REQUEST, NewtonFisher())
     assert outcome.cost.hvps > 0
     assert outcome.certificate.status == "certified"
@@ -179,8 +179,8 @@ def test_on_fashion_mnist_an_mlp_is_within_two_points_of_retraining():
 
 @pytest.mark.long
 def test_a_fit_that_is_not_regained_is_told(poisoned, monkeypatch):
-    monkeypatch.setattr(natural_gradient, "_WAY_BACK", 1.0)
-    monkeypatch.setattr(natural_gradient, "_RATE", 1e-6)
+    monkeypatch.setattr(natural_gradient_refit, "_WAY_BACK", 1.0)
+    monkeypatch.setattr(natural_gradient_refit, "_RATE", 1e-6)
     empty = TensorBatch(poisoned.data.test.inputs[:0], poisoned.data.test.labels[:0])
     untested = poisoned.replaced(data=replace(poisoned.data, test=empty))
     assert "did not recover the fit" in str(unlearn(untested, REQUEST, "newton-fisher"))
@@ -188,9 +188,9 @@ def test_a_fit_that_is_not_regained_is_told(poisoned, monkeypatch):
 
 @pytest.mark.long
 def test_lost_accuracy_is_printed_where_the_loss_hides_it(poisoned, monkeypatch):
-    monkeypatch.setattr(natural_gradient, "_WAY_BACK", 0.95)
-    monkeypatch.setattr(natural_gradient, "_RATE", 1e-6)
-    monkeypatch.setattr(natural_gradient, "_TOLERATED", 1e6)
+    monkeypatch.setattr(natural_gradient_refit, "_WAY_BACK", 0.95)
+    monkeypatch.setattr(natural_gradient_refit, "_RATE", 1e-6)
+    monkeypatch.setattr(natural_gradient_refit, "_TOLERATED", 1e6)
     assert "lost accuracy" in str(unlearn(poisoned, REQUEST, "newton-fisher"))
     table = compare(poisoned, REQUEST, "newton-fisher", reference=False)
     assert "lost accuracy" in " ".join(str(table).split())

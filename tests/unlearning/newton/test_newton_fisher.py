@@ -35,7 +35,7 @@ from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
-from dfl_unlearn.unlearning.protocols.newton import correction_path
+from dfl_unlearn.unlearning.protocols.newton import correction_solvers
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
@@ -415,9 +415,11 @@ def test_retraining_later_leaves_earlier_releases_spent(run):
 
 def test_a_solver_that_fails_under_a_claim_tells_no_numbers(run, monkeypatch):
     monkeypatch.setattr(
-        correction_path, "newton_minimize", partial(newton_minimize, max_iterations=1)
+        correction_solvers,
+        "newton_minimize",
+        partial(newton_minimize, max_iterations=1),
     )
-    monkeypatch.setattr(correction_path, "_QUASI_NEWTON_STEPS", 1)
+    monkeypatch.setattr(correction_solvers, "_QUASI_NEWTON_STEPS", 1)
     with pytest.raises(ResidualExceedsCapError, match="could not be solved") as caught:
         unlearn(run, REQUEST, NewtonFisher())
     assert "got 1 with 0." in caught.value.evidence

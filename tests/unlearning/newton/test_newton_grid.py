@@ -27,7 +27,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (

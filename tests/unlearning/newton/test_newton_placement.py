@@ -32,11 +32,11 @@ from dfl_unlearn.tracing.influence_trace import resolvent_weights
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.correction_weights import (
     correction_weights,
-    mean_curvature,
+    mean_fisher_diagonal,
 )
-from dfl_unlearn.unlearning.certificates.fixed_point import (
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
-    stacked_newton,
+    newton_solve_fixed_point,
 )
 from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
@@ -422,7 +422,7 @@ def test_several_local_steps_are_one_of_their_joint_size():
     request = replace(REQUEST, request_id="r0")
     theta = run.state.mean()
     a = correction_weights("resolvent", run, request, kept, theta, run.rng)
-    h = mean_curvature(kept, theta, run.rng, request)
+    h = mean_fisher_diagonal(kept, theta, run.rng, request)
     assert h == pytest.approx(float(kept.hessian(theta).diagonal().mean()))
     step = 1 - (1 - 0.1 * h) ** 3
     expected = resolvent_weights(run.topology, 1, 1.0, step, "atc")
@@ -467,7 +467,7 @@ def test_the_stack_is_released_around_the_exact_fixed_point(resting):
     shape = tuple(resting.state.params.shape)
     corrected = outcome.state.params - certificate.noise_std * noise_of(outcome, shape)
     equation = FixedPointEquation(resting, resting.data.without(REQUEST))
-    exact = stacked_newton(
+    exact = newton_solve_fixed_point(
         equation, resting.state.params, target=1e-14, tolerance=1e-10
     ).state
     bound = measured(outcome, "distance to the exact fixed point")

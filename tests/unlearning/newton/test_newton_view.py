@@ -45,7 +45,7 @@ from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModel
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.newton.requester_only_variant import (
     _min_curvature_fraction,
-    correct_alone,
+    correct_from_owner_data_only,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
@@ -144,8 +144,10 @@ def test_the_correction_reads_no_rows_but_the_owners(run):
     mine = DATA.rows(1)
     inputs[mine], labels[mine] = DATA.store.inputs[mine], DATA.store.labels[mine]
     changed = replace(other, store=TensorBatch(inputs=inputs, labels=labels))
-    first = correct_alone(run, REQUEST.resolve(DATA))
-    second = correct_alone(replace(run, data=changed), REQUEST.resolve(changed))
+    first = correct_from_owner_data_only(run, REQUEST.resolve(DATA))
+    second = correct_from_owner_data_only(
+        replace(run, data=changed), REQUEST.resolve(changed)
+    )
     assert torch.equal(first.rows, second.rows)
     assert first.distance == second.distance
 
@@ -173,7 +175,7 @@ def test_the_vouched_distance_is_never_below_the_true_one(
         "peer": ForgetRequest.whole_peer(2),
         "class": ForgetRequest.class_(0),
     }[kind].resolve(data)
-    correction = correct_alone(run, request)
+    correction = correct_from_owner_data_only(run, request)
     target = exact_minimizer(run, data.without(request), gradient_norm=1e-12).theta
     true = float((correction.rows[0] - target).norm())
     assert true <= correction.distance + 1e-9
@@ -209,7 +211,7 @@ def test_the_requesters_own_curvature_more_than_halves_the_shift(name, classes):
     kept = network_objective(run, left)
     theta = run.state.params[0]
     r = kept.gradient(theta)
-    correction = correct_alone(run, request)
+    correction = correct_from_owner_data_only(run, request)
     half = float(r.norm()) / 0.6
     assert correction.distance < 0.95 * half
     target = exact_minimizer(run, left, gradient_norm=1e-13).theta
@@ -233,7 +235,7 @@ def test_a_requester_that_keeps_nothing_has_the_middle_of_all_there_is():
     request = ForgetRequest.whole_peer(1).resolve(data)
     theta = run.state.params[0]
     gradient = network_objective(run, data.without(request)).gradient(theta)
-    correction = correct_alone(run, request)
+    correction = correct_from_owner_data_only(run, request)
     np.testing.assert_allclose(correction.move, -gradient / 0.6, atol=1e-13)
     assert correction.distance == pytest.approx(float(gradient.norm()) / 0.6, abs=1e-9)
 
@@ -331,9 +333,11 @@ def test_a_protocol_that_sums_under_a_view_is_refused_by_the_transport(
 
     def sums_all_the_same(run, request):
         run.transport().all_reduce("gradient", 8, request.requester)
-        return correct_alone(run, request)
+        return correct_from_owner_data_only(run, request)
 
-    monkeypatch.setattr(requester_only_variant, "correct_alone", sums_all_the_same)
+    monkeypatch.setattr(
+        requester_only_variant, "correct_from_owner_data_only", sums_all_the_same
+    )
     with pytest.raises(SensitivityUnprovenError, match="'gradient' before it"):
         unlearn(run, REQUEST, replace(VIEW, scope=scope))
     assert run.ledger.entries == ()

@@ -40,14 +40,16 @@ from dfl_unlearn.errors import (
     UnsupportedModelError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.models.curvature.stored.kronecker_factors import factor_sums
+from dfl_unlearn.models.curvature.stored.kfac_step import kronecker_factor_sums
 from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
-from dfl_unlearn.unlearning.certificates.shared_assumptions import covered_observers
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    observers_without_prior_view,
+)
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
-from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
+from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 N, NAME = 5, "one-shot-newton"
 MODELS = ("ridge-head", "logistic", "mlp")
@@ -356,7 +358,7 @@ def test_a_claim_about_all_messages_allows_no_message_without_noise():
 
 def test_no_peer_is_covered_even_where_gossip_had_not_reached_it():
     run = simulate("path", *settings("logistic", rounds=1))
-    assert "peer:4" in covered_observers(run, run.resolved(SAMPLES))
+    assert "peer:4" in observers_without_prior_view(run, run.resolved(SAMPLES))
     outcome = unlearn(run, SAMPLES, replace(LOOSE, scope="view_joint"))
     assert outcome.certificate.observers == ("public",)
 
@@ -375,7 +377,7 @@ def test_reduced_factors_are_those_of_the_retain_set():
     after = unlearn(run, [SAMPLES, REQUESTS["class"]], NAME).as_run()
     everything = network_objective(run)
     retained = replace(everything, weights=everything.weights * after.data.keep)
-    expected = factor_sums(
+    expected = kronecker_factor_sums(
         retained, run.state.mean(), label_sampling_uniforms(run)
     ).sums
     torch.testing.assert_close(Statistics.of(after).shared["sums"], expected)
@@ -430,7 +432,7 @@ def test_a_lost_state_is_replayed_with_its_statistics(model, tmp_path):
     for request in (SAMPLES, REQUESTS["peer"]):
         run = commit_outcome(unlearn(run, request, LOOSE, folder=run.folder))
     (run.folder / "state/final.safetensors").unlink()
-    again = resume_replaying(run.folder, data=peers())
+    again = resume_and_replay_requests(run.folder, data=peers())
     assert again.state.params.equal(run.state.params)
     assert Statistics.of(again).holder == 2
 

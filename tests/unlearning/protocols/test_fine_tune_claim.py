@@ -26,9 +26,9 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.fixed_point import (
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
-    stacked_newton,
+    newton_solve_fixed_point,
 )
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 
@@ -56,7 +56,9 @@ def logistic(logistic_trained):
 
 def rest(run, request):
     equation = FixedPointEquation(run, run.data.without(request))
-    return stacked_newton(equation, run.state.params, target=1e-15, tolerance=1e-16)
+    return newton_solve_fixed_point(
+        equation, run.state.params, target=1e-15, tolerance=1e-16
+    )
 
 
 @pytest.mark.parametrize(

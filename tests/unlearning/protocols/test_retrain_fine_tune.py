@@ -179,8 +179,8 @@ def test_the_time_of_retraining_leaves_out_evaluation(monkeypatch, tmp_path):
         protocol_timer, "time", SimpleNamespace(perf_counter=lambda: now[0])
     )
     monkeypatch.setattr(Inline, "advance", taking(1, Inline.advance))
-    scores = taking(100, loop.scores_and_consensus)
-    monkeypatch.setattr(loop, "scores_and_consensus", scores)
+    scores = taking(100, loop.scores_and_consensus_distance)
+    monkeypatch.setattr(loop, "scores_and_consensus_distance", scores)
     in_memory, written, read = (
         unlearn(saved, REQUESTS[0], Retrain(), folder=folder).cost.wall_seconds
         for folder in (None, saved.folder, saved.folder)

@@ -41,10 +41,10 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.experiment import experiment_from_dict, run_experiment
 from dfl_unlearn.simulation.folder.serialization import request_to_dict
-from dfl_unlearn.topology.departure import without_peer
+from dfl_unlearn.topology.peer_departure import without_peer
 from dfl_unlearn.tracing.exact_influence import leave_out
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
-from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
+from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 DATA = blobs([12] * 6)
 LEAVE = ForgetRequest.whole_peer(2, departure="leave")
@@ -224,7 +224,7 @@ def test_a_folder_goes_on_without_those_that_left(tmp_path):
     assert load_run(tmp_path / "b", data=DATA).topology.left == (2, 3)
     shutil.rmtree(path / "ckpt", ignore_errors=True)
     (path / "state/final.safetensors").write_bytes(b"\0" * 60)
-    assert resume_replaying(path, data=DATA).digest == run.digest
+    assert resume_and_replay_requests(path, data=DATA).digest == run.digest
 
 
 @pytest.mark.long

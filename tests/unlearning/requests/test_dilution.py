@@ -15,7 +15,7 @@ from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
-from dfl_unlearn.unlearning.requests.dilution import (
+from dfl_unlearn.unlearning.requests.correction_dilution import (
     dilution_weights,
     follow_correction,
     gossip_once,

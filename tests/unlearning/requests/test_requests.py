@@ -17,7 +17,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.view import evaluate
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import Cost, protocols

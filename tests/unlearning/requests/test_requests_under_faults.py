@@ -50,7 +50,7 @@ from dfl_unlearn.tracing.exact_influence import leave_out, track_influence
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 DATA = {n: blobs([8] * n, dtype=np.float64) for n in range(4, 10)}
@@ -326,7 +326,7 @@ def test_the_log_shows_a_stale_model_when_the_rule_is_taken_out(monkeypatch):
 def one_noise(monkeypatch):
     """The same noise for every attempt, whose own covers what goes wrong too."""
     monkeypatch.setattr(
-        "dfl_unlearn.accounting.noise.release.keyed_noise",
+        "dfl_unlearn.accounting.noise.release.simulated_unit_noise",
         lambda entry, shape, rng: rng.normal(shape, "unlearn-noise", request="r0"),
     )
 

@@ -37,7 +37,7 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-from dfl_unlearn.unlearning.methods.rewind.rounding import training_rounding_bound
+from dfl_unlearn.unlearning.methods.rewind.rounding_error import training_rounding_bound
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.single_model.build_task import local_task

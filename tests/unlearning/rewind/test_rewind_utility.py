@@ -6,7 +6,7 @@ from oracles import rewinding as oracle
 
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.methods.rewind.utility_bounds import (
-    expected_loss_bound,
+    expected_excess_loss_bound,
     squared_gradients_bound,
 )
 
@@ -96,7 +96,7 @@ def quadratic_run(rewind, noise_std=0.0, forget=2, samples=10, steps=30, eta=0.0
 @pytest.mark.parametrize("rewind", [0, 10, 30])
 def test_the_expected_loss_stays_below_its_bound(rewind, noise_std):
     constants, gap = quadratic_run(rewind, noise_std)
-    assert gap <= expected_loss_bound(**constants)
+    assert gap <= expected_excess_loss_bound(**constants)
 
 
 def test_what_is_rewound_wholly_forgets_the_push_of_the_rows():
@@ -104,7 +104,7 @@ def test_what_is_rewound_wholly_forgets_the_push_of_the_rows():
     constants |= {"gradient_bound": 0.0, "noise_std": 0.5}
     slow = (1 - 0.05) ** 30 * constants["start_gap"]
     expected = slow + 4.0 * 3 * 0.25 / 2
-    assert expected_loss_bound(**constants) == pytest.approx(expected, rel=1e-12)
+    assert expected_excess_loss_bound(**constants) == pytest.approx(expected, rel=1e-12)
 
 
 @given(rewind=st.integers(0, 25), forget=st.integers(1, 9))
@@ -124,4 +124,4 @@ def test_steps_that_are_too_long_are_refused():
             squared_gradients_bound(loss_drop=drop, **fields)
     fields, _ = quadratic_run(10)
     with pytest.raises(InvalidHyperparameterError, match="curvature"):
-        expected_loss_bound(**fields | {"curvature": 5.0})
+        expected_excess_loss_bound(**fields | {"curvature": 5.0})

@@ -9,7 +9,10 @@ from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.rewind.inverse_steps import rewind, undo_step
+from dfl_unlearn.unlearning.methods.rewind.inverse_steps import (
+    invert_gradient_step,
+    invert_last_steps,
+)
 
 
 class Point(nn.Module):
@@ -78,7 +81,7 @@ def trained(loss, theta, rate, steps, decay=0.0):
 
 
 def undone(loss, states, rate, steps, **fields):
-    return rewind(
+    return invert_last_steps(
         lambda step: loss,
         states[-1],
         np.full(len(states) - 1, rate),
@@ -93,7 +96,7 @@ def test_a_quadratic_is_undone_exactly():
     y = torch.tensor([0.7, -0.4], dtype=torch.float64)
     centre = np.mean(centres, axis=0)
     expected = (y.numpy() - eta * np.array(h) * centre) / (1 - eta * np.array(h))
-    found = undo_step(quadratic(h, centres), y, eta)
+    found = invert_gradient_step(quadratic(h, centres), y, eta)
     np.testing.assert_allclose(found.params.numpy(), expected, rtol=1e-14)
     assert found.residual < 1e-15
     assert found.gradients % 2 == 0
@@ -104,7 +107,7 @@ def test_a_quadratic_is_undone_exactly():
 def test_one_step_forward_and_back_returns(decay):
     loss, theta = network()
     after = trained(loss, theta, 0.2, 1, decay)[-1]
-    found = undo_step(loss, after, 0.2, decay=decay)
+    found = invert_gradient_step(loss, after, 0.2, decay=decay)
     assert float((found.params - theta).norm()) < 1e-13
     assert found.residual < 1e-12
     gradient = loss.gradient(found.params) + decay * found.params
@@ -119,7 +122,7 @@ def test_newton_steps_take_over_where_sweeps_do_not_shrink():
     """Curvature -30 at rate 0.1: sweeps grow threefold, the solution is unique."""
     loss = quadratic([1.0, -30.0], [[0.0, 1.0], [2.0, 0.0]])
     y = torch.tensor([0.3, 0.9], dtype=torch.float64)
-    found = undo_step(loss, y, 0.1)
+    found = invert_gradient_step(loss, y, 0.1)
     expected = (y.numpy() - 0.1 * np.array([1.0, -15.0])) / np.array([0.9, 4.0])
     np.testing.assert_allclose(found.params.numpy(), expected, rtol=1e-12)
 
@@ -141,7 +144,7 @@ def test_a_residual_that_stays_is_refused():
     loss = quadratic([25.0, 10.0], [[0.0, 0.0]])
     y = torch.tensor([1.0, 1.0], dtype=torch.float64)
     with pytest.raises(ReconstructionError, match="residual"):
-        undo_step(loss, y, 0.1)
+        invert_gradient_step(loss, y, 0.1)
     assert issubclass(ReconstructionError, NumericalError)
     assert ReconstructionError.exit_code == 2
 

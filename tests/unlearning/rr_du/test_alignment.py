@@ -12,7 +12,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
     alignment_bias,
     alignment_bias_bound,
     expected_step_direction,
-    visit_direction,
+    requester_visit_direction,
 )
 
 PEERS, SOURCE, FORGET, KEEP = r4(), 2, [0, 1], [2]
@@ -151,9 +151,16 @@ def test_bounds_follow_the_number_forgotten_except_for_pure_ascent():
 def test_a_peer_that_forgets_everything_stands_still_under_exact():
     nothing, forget = torch.zeros(2), torch.tensor([1.0, -2.0])
     whole = {"forgotten": 3, "samples": 3, "regularizer": torch.ones(2)}
-    assert visit_direction("exact", nothing, forget, **whole).tolist() == [0, 0]
-    assert visit_direction("lightweight", nothing, forget, **whole).tolist() == [1, -2]
-    assert visit_direction("corrected", nothing, forget, **whole).tolist() == [-1, -1]
+    assert requester_visit_direction("exact", nothing, forget, **whole).tolist() == [
+        0,
+        0,
+    ]
+    assert requester_visit_direction(
+        "lightweight", nothing, forget, **whole
+    ).tolist() == [1, -2]
+    assert requester_visit_direction(
+        "corrected", nothing, forget, **whole
+    ).tolist() == [-1, -1]
     with pytest.raises(InvalidArgumentError, match=r"below samples = 3 .* got 3"):
         alignment_bias_bound(
             "exact", "local_mean", gradient_bound=1.0, forgotten=3, samples=3, peers=2

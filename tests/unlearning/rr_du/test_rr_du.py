@@ -22,7 +22,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rejected_attempts import ASKED_AGAIN, Refusals
-from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     MissingRecordError,
@@ -39,7 +39,7 @@ from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.protocols.rr_du.walk import draw_route
+from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_token_route
 
 CONFIG = SimulationConfig(
     rounds=300, local=LocalSteps(batch_size=8, lr_schedule="cosine"), evaluate_every=0
@@ -342,7 +342,9 @@ def route(topology, *, hops=40_000, natural_visit="exclude", **fields):
         "request_id": "r0",
         **fields,
     }
-    return draw_route(topology, 1, hops=hops, natural_visit=natural_visit, **chosen)
+    return sample_token_route(
+        topology, 1, hops=hops, natural_visit=natural_visit, **chosen
+    )
 
 
 @pytest.mark.long

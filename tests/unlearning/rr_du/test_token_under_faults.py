@@ -13,8 +13,8 @@ from dfl_unlearn import NewtonFisher, RrDu, unlearn
 from dfl_unlearn.engine.failures.plan import Delay, FaultPlan, MarkovChurn, MessageLoss
 from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.protocols.rr_du.faults import TokenGenerations
-from dfl_unlearn.unlearning.protocols.rr_du.walk import draw_route
+from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_token_route
+from dfl_unlearn.unlearning.protocols.rr_du.walk_under_faults import TokenGenerations
 
 WALK = RrDu(hops=40)
 
@@ -177,7 +177,7 @@ def test_resends_need_as_many_sends_as_coins_say():
     """1 / (1 - p) = 1.428571 sends per delivery, within four standard errors."""
     topology = Topology.from_graph(nx.complete_graph(5))
     run = network(nx.complete_graph(5), plan_of(models=[MessageLoss(p=0.3)]))
-    route = draw_route(
+    route = sample_token_route(
         topology,
         0,
         restart=0.2,

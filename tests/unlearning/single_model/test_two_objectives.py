@@ -13,15 +13,15 @@ from dfl_unlearn.unlearning.methods.random_label import RandomLabel
 from dfl_unlearn.unlearning.methods.salun import SalUn
 from dfl_unlearn.unlearning.methods.scrub import Scrub
 from dfl_unlearn.unlearning.methods.sfron import SfRon
-from dfl_unlearn.unlearning.single_model.interface import Budget, methods, row_methods
-from dfl_unlearn.unlearning.single_model.two_objectives import (
+from dfl_unlearn.unlearning.single_model.forget_retain_loop import (
     EpochSchedule,
     InterleavedSchedule,
     Objectives,
     StepOptimizers,
+    alternate_forget_retain_steps,
     cosine_decay,
-    run_alternating_steps,
 )
+from dfl_unlearn.unlearning.single_model.interface import Budget, methods, row_methods
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 BOTH = (RandomLabel, SalUn, Scrub, SfRon, NegGradPlus)
@@ -64,7 +64,7 @@ def steps_of(schedule, *, budget=None, lr_schedule="constant", sizes=(8, 2)):
     steppers = StepOptimizers(
         forget=optimizers[0], retain=optimizers[1], forget_rate=2.0, retain_rate=1.0
     )
-    cost = run_alternating_steps(work, aims, steppers).cost
+    cost = alternate_forget_retain_steps(work, aims, steppers).cost
     whos = [who for who, *_ in seen]
     assert cost.steps_forget == whos.count("forget")
     assert cost.steps_retain == whos.count("retain")

@@ -20,7 +20,7 @@ from dfl_unlearn.simulation.simulator import load_run, resume, simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
-from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
+from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(rounds=9, local=LocalSteps(batch_size=5), evaluate_every=2)
@@ -60,7 +60,7 @@ def test_a_lost_state_is_made_again(committed, tmp_path, old):
     lose(committed, tmp_path / "old" if old else None)
     with pytest.raises(StoreCorruptError):
         load_run(committed.folder, data=DATA)
-    run = resume_replaying(committed.folder, data=DATA)
+    run = resume_and_replay_requests(committed.folder, data=DATA)
     assert run.digest == committed.digest
     assert torch.equal(run.state.params, committed.state.params)
     assert run.ledger.entries == committed.ledger.entries
@@ -82,7 +82,7 @@ def test_a_replay_that_ends_elsewhere_is_refused(committed, tmp_path):
     manifest["committed"][1]["state"] = "0" * 64
     place.write_text(json.dumps(manifest))
     with pytest.raises(ReplayDivergedError, match=r"r1: the result must have .* 0000"):
-        resume_replaying(committed.folder, data=DATA)
+        resume_and_replay_requests(committed.folder, data=DATA)
     assert not (committed.folder / "done.json").exists()
 
 
@@ -94,8 +94,11 @@ def test_damaged_checkpoints_are_not_replayed_from(committed, tmp_path):
         known["arrays"]["params"]["sha256"] = "0" * 64
         place.write_text(json.dumps(known | {"check": _json_hash(known)}))
     with pytest.raises(NoValidCheckpointError):
-        resume_replaying(committed.folder, data=DATA)
+        resume_and_replay_requests(committed.folder, data=DATA)
 
 
 def test_an_intact_run_is_read(committed):
-    assert resume_replaying(committed.folder, data=DATA).digest == committed.digest
+    assert (
+        resume_and_replay_requests(committed.folder, data=DATA).digest
+        == committed.digest
+    )

@@ -232,7 +232,9 @@ class _AttentionFunction(torch.autograd.Function):
             kept = draw_mask(out.new_empty(task.scores), 1 - task.dropout)
         ctx.task = task
         ctx.save_for_backward(mask, kept, *parts)
-        _run_pass("attention_forth", task, (mask, kept, *parts), task.lay_out(out))
+        _run_attention_pass_in_c(
+            "attention_forth", task, (mask, kept, *parts), task.lay_out(out)
+        )
         return out
 
     @staticmethod
@@ -240,11 +242,13 @@ class _AttentionFunction(torch.autograd.Function):
     def backward(ctx: Any, of_out: Tensor) -> tuple[Tensor | None, ...]:
         task, given = ctx.task, ctx.saved_tensors
         found = list(map(torch.empty_like, given[2:]))
-        _run_pass("attention_back", task, given, task.lay_out(of_out), *task.lay(found))
+        _run_attention_pass_in_c(
+            "attention_back", task, given, task.lay_out(of_out), *task.lay(found)
+        )
         return None, None, None, *found
 
 
-def _run_pass(
+def _run_attention_pass_in_c(
     name: str, task: _AttentionCall, given: Sequence[Any], *more: _Heads
 ) -> None:
     """Run the forward or backward pass in C."""

@@ -4,7 +4,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ModuleGradient
 from dfl_unlearn.engine.kernels.interface import StepRule
@@ -13,7 +13,10 @@ from dfl_unlearn.engine.kernels.loops.channels_last import ChannelsLastGradient
 from dfl_unlearn.engine.kernels.loops.recurrent import RecurrentGradient
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import dropout_enabled, per_peer_dropout
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    dropout_enabled,
+    per_peer_dropout,
+)
 from dfl_unlearn.rng import RngTree
 
 LOOPS: dict[str, type[ModuleGradient]] = {
@@ -31,7 +34,7 @@ _CAUSES = {
 }
 
 
-def run_trial_step(name: str, data: PeerData, model: FlatModel) -> bool:
+def kernel_speeds_up_a_layer(name: str, data: PeerData, model: FlatModel) -> bool:
     """Run a trial step; return whether the kernel speeds up one of the model's layers.
 
     ``name`` is one of ``LOOPS``, or ``vmap``.
@@ -40,7 +43,7 @@ def run_trial_step(name: str, data: PeerData, model: FlatModel) -> bool:
         UnsupportedModelError: If the step fails or differs from that of ``loop``.
     """
     x = data.store.inputs[:1]
-    x = as_features(x.new_zeros((_ROWS, *x.shape[1:])), torch.float32)
+    x = as_float_inputs(x.new_zeros((_ROWS, *x.shape[1:])), torch.float32)
     if x.is_floating_point():
         x.uniform_(generator=RngTree(0).torch("init"))
     y, row = data.store.labels.new_zeros(_ROWS), model.init(RngTree(0)).float()

@@ -26,7 +26,7 @@ class _Lstm(ctypes.Structure):
     ]
 
 
-def lstm_layers(model: FlatModel) -> list[nn.LSTM]:
+def supported_lstm_layers(model: FlatModel) -> list[nn.LSTM]:
     """Return the supported LSTM layers: those without projections."""
     parts = (part for _, part in model.modules())
     return [part for part in parts if isinstance(part, nn.LSTM) and not part.proj_size]

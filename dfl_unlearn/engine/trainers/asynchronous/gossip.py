@@ -4,9 +4,9 @@ No peer waits. A model is merged on arrival regardless of its staleness, so the 
 mean is not preserved, and a peer that receives more messages trains more.
 
 A token account can regulate the traffic. On waking, a peer then sends with probability
-``proactive_probability`` and otherwise earns a token. On receiving a model, it sends
-``reactive_message_count`` messages (randomly rounded) and pays one token for each.
-Danner and Jelasity's a, C and A are ``tokens``, ``capacity`` and ``reserve``.
+``proactive_send_probability`` and otherwise earns a token. On receiving a model, it
+sends ``reactive_message_count`` messages (randomly rounded) and pays one token for
+each. Danner and Jelasity's a, C and A are ``tokens``, ``capacity`` and ``reserve``.
 
 References:
     Ormándi, Hegedűs and Jelasity (2013), Gossip learning with linear models on fully
@@ -176,7 +176,7 @@ class AsyncGossip(EventTrainer):
         if self.update == "waking":
             self._train(network, peer, network.models[peer])
         tokens = network.notes
-        chance = proactive_probability(
+        chance = proactive_send_probability(
             self.account, tokens[peer], capacity=self.capacity, reserve=self.reserve
         )
         if network.uniform() < chance:
@@ -234,7 +234,7 @@ class AsyncGossip(EventTrainer):
         network.train(peer, model, by_age=self.rate_by_age, may_skip=True)
 
 
-def proactive_probability(
+def proactive_send_probability(
     account: Account, tokens: float, *, capacity: int, reserve: int
 ) -> float:
     """Return the probability that a peer sends when it wakes."""

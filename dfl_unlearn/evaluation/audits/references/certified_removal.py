@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.evaluation.audits.references.fixed_points import (
     minimizer_or_fixed_point,
 )
@@ -20,7 +20,7 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     ReplicatedExperiment,
     in_float64,
     reference_noise,
-    stated_guarantee,
+    run_once_for_guarantee,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.protocols.baselines.certified_removal import (
@@ -37,7 +37,7 @@ class RemovalExperiment(ReplicatedExperiment):
         """Solve for the target and execute the protocol once."""
         run = setting.run
         self.setting, self.protocol = setting, protocol
-        self.claim = stated_guarantee(setting, protocol)
+        self.claim = run_once_for_guarantee(setting, protocol)
         self.target = minimizer_or_fixed_point(
             setting.without, setting.kept, stacked=False
         )

@@ -16,13 +16,13 @@ from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.newton import newton_minimize
-from dfl_unlearn.unlearning.certificates.fixed_point import (
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
-    stacked_newton,
+    newton_solve_fixed_point,
 )
 
 _LARGEST_DENSE = 1000
@@ -114,7 +114,7 @@ def _solve_fixed_point(equation: FixedPointEquation, n: int, size: int) -> Exact
         )
         rows = flat.view(n, size)
     else:
-        rows = stacked_newton(
+        rows = newton_solve_fixed_point(
             equation, start, target=1e-13, most_steps=50, tolerance=1e-8
         ).state
     slack = float(equation.residual(rows).norm()) / equation.contraction

@@ -16,7 +16,7 @@ from torch import Tensor
 from dfl_unlearn.accounting.bounds.langevin import accumulated_noise_std
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training.privacy_spending import spend_training_budget
+from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.evaluation.audits.references.fixed_points import (
     ExactTarget,
     retain_set_of,
@@ -28,7 +28,7 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.independent_trainings import train_replicas
+from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 from dfl_unlearn.unlearning.attempt_identity import identify_attempt
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
@@ -68,7 +68,7 @@ class LangevinExperiment:
         self._model = run.model.starting_from(run.model.init(run.rng))
         exact, still = in_float64(setting), ZeroNoiseTree(0)
         seen = replace(exact.run, model=self._model)
-        self._seen = train_replicas(seen, [still]).params[0]
+        self._seen = retrain_replicas_from_scratch(seen, [still]).params[0]
         self._still = self._run_protocol(exact, rounds, self._seen, still).state.params
         self.target = ExactTarget(
             rows=self._train_on_retain_set(exact, 1.0, [still])[0], slack=0.0
@@ -81,7 +81,7 @@ class LangevinExperiment:
     ) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
         run = replace(self.setting.run, model=self._model)
-        return train_replicas(run, trees, progress=progress).params
+        return retrain_replicas_from_scratch(run, trees, progress=progress).params
 
     def before(self) -> Tensor:
         """Return the end of noise-free training on all data, ``(N, P)``."""
@@ -144,7 +144,7 @@ class LangevinExperiment:
         )
         longer = replace(run, config=config, model=self._model)
         unseen = retain_set_of(run, setting.request)
-        return train_replicas(longer, trees, data=unseen).params.double()
+        return retrain_replicas_from_scratch(longer, trees, data=unseen).params.double()
 
 
 def _replica_with_ledger(
@@ -152,5 +152,5 @@ def _replica_with_ledger(
 ) -> TrainedRun:
     """Return a replica whose ledger records its private training."""
     view = setting.view(params, tree)
-    spend_training_budget(view.ledger, view.config.private, view.config.rounds)
+    spend_training_privacy_budget(view.ledger, view.config.private, view.config.rounds)
     return view

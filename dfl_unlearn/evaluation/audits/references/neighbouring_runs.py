@@ -19,7 +19,7 @@ from torch import Tensor
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnsupportedRequestError
@@ -31,7 +31,7 @@ from dfl_unlearn.evaluation.audits.references.fixed_points import (
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.independent_trainings import train_replicas
+from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
 
@@ -182,7 +182,9 @@ class ReplicatedExperiment:
         progress: Callable[[int], None] | None = None,
     ) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
-        return train_replicas(self.setting.run, trees, progress=progress).params
+        return retrain_replicas_from_scratch(
+            self.setting.run, trees, progress=progress
+        ).params
 
     def before(self) -> Tensor:
         """Return the exact target on all data, shape ``(N, P)`` float64."""
@@ -190,7 +192,9 @@ class ReplicatedExperiment:
         return minimizer_or_fixed_point(run, run.data, stacked=self.stacked).rows
 
 
-def stated_guarantee(setting: AuditSetting, protocol: UnlearningProtocol) -> AuditClaim:
+def run_once_for_guarantee(
+    setting: AuditSetting, protocol: UnlearningProtocol
+) -> AuditClaim:
     """Execute the protocol once and return the guarantee of its certificate."""
     if setting.run.config.faults:
         raise UnsupportedRequestError(

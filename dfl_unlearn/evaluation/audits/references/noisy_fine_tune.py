@@ -19,10 +19,13 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditSetting,
     in_float64,
     reference_noise,
-    stated_guarantee,
+    run_once_for_guarantee,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.independent_trainings import continue_replicas, train_replicas
+from dfl_unlearn.tracing.independent_trainings import (
+    continue_replicas,
+    retrain_replicas_from_scratch,
+)
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import ClippingBall, NoisyFineTune
 
 
@@ -35,14 +38,16 @@ class NoisyFineTuneExperiment:
         """Compute the reference's starting point and execute the protocol once."""
         run = setting.run
         self.setting, self.protocol = setting, protocol
-        self.claim = stated_guarantee(setting, protocol)
+        self.claim = run_once_for_guarantee(setting, protocol)
         self.sources = run.data.n if protocol.noise_placement == "every_peer" else 1
         self.scales = torch.ones(run.data.n, dtype=torch.float64)
         self._ball = ClippingBall.of(protocol, run)
         self._unseen = retain_set_of(setting.without, setting.request)
         rows = torch.zeros_like(run.state.params, dtype=torch.float64)
         if protocol.reference == "retrained":
-            again = train_replicas(setting.without, [run.rng], data=self._unseen)
+            again = retrain_replicas_from_scratch(
+                setting.without, [run.rng], data=self._unseen
+            )
             rows = self.uncorrected(self._to_ball_units(again.params))[0]
             rows = rows * (self._ball.radius / rows.norm(dim=1)).clamp_max(1)[:, None]
         self.target = ExactTarget(rows=rows, slack=0.0)
@@ -53,7 +58,9 @@ class NoisyFineTuneExperiment:
         progress: Callable[[int], None] | None = None,
     ) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
-        found = train_replicas(self.setting.run, trees, progress=progress)
+        found = retrain_replicas_from_scratch(
+            self.setting.run, trees, progress=progress
+        )
         return self._to_ball_units(found.params)
 
     def before(self) -> Tensor:

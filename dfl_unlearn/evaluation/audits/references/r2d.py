@@ -24,7 +24,7 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditSetting,
     in_float64,
     reference_noise,
-    stated_guarantee,
+    run_once_for_guarantee,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
@@ -42,7 +42,7 @@ class RewindExperiment:
         self.setting, self.protocol = setting, protocol
         self.sources = setting.run.topology.n
         self.scales = torch.ones(self.sources, dtype=torch.float64)
-        self.claim = stated_guarantee(setting, protocol)
+        self.claim = run_once_for_guarantee(setting, protocol)
         if not self.claim.noise_std:
             raise UnsupportedRequestError(
                 "protocol: must add noise to be audited, got noise of size "
@@ -52,10 +52,12 @@ class RewindExperiment:
         # Train in the audited run's dtype, and in float64 for targets and measurements.
         self._exact = in_float64(setting)
         runs = {one.run.config.dtype: one.run for one in (setting, self._exact)}
-        self._seen = {dtype: _repeat_training(run) for dtype, run in runs.items()}
+        self._seen = {
+            dtype: _retrain_on_current_data(run) for dtype, run in runs.items()
+        }
         without = self._exact.without
         unseen = retain_set_of(without, setting.request)
-        self._never = _repeat_training(replace(without, data=unseen))
+        self._never = _retrain_on_current_data(replace(without, data=unseen))
         self.target = ExactTarget(rows=self._never.state.params, slack=0.0)
 
     def trained(
@@ -139,7 +141,7 @@ def _check_auditable(setting: AuditSetting, protocol: AtPeer) -> None:
     raise UnsupportedRequestError(f"audit: must {needed}, got {got}; {remedy}")
 
 
-def _repeat_training(run: TrainedRun) -> TrainedRun:
+def _retrain_on_current_data(run: TrainedRun) -> TrainedRun:
     """Repeat the training on the run's current data."""
     config = replace(run.config, evaluate_every=0)
     return simulate(run.topology, run.data, run.model, config)

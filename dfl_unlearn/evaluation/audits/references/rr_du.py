@@ -16,7 +16,7 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     AuditSetting,
     ReplicatedExperiment,
     in_float64,
-    stated_guarantee,
+    run_once_for_guarantee,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
@@ -39,7 +39,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
         )
         run = setting.run
         self.scales = torch.ones(run.topology.n, dtype=torch.float64)
-        claim = stated_guarantee(setting, protocol)
+        claim = run_once_for_guarantee(setting, protocol)
         self._base = setting.view(run.state.params, run.rng)
         route = protocol.route(self._base, setting.request)
         self._claim = Claim.of(protocol, self._base, setting.request, route)
@@ -139,5 +139,5 @@ class _TokenPathRecorder:
 class _RetainOnlyToken(Token):
     """A token whose gradient on the forget set is always 0."""
 
-    def _forget_gradient(self, theta: Tensor) -> Tensor:
+    def _mean_clipped_forget_gradient(self, theta: Tensor) -> Tensor:
         return torch.zeros_like(theta)

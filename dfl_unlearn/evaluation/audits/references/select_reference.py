@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
-from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.engine.training.curvature_statistics import statistics_kind
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.certified_removal import RemovalExperiment
@@ -21,7 +21,7 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
     ReplicatedExperiment,
     in_float64,
     reference_noise,
-    stated_guarantee,
+    run_once_for_guarantee,
 )
 from dfl_unlearn.evaluation.audits.references.noisy_fine_tune import (
     NoisyFineTuneExperiment,
@@ -106,7 +106,7 @@ class NewtonExperiment(ReplicatedExperiment):
         self.target = minimizer_or_fixed_point(
             setting.without, setting.kept, stacked=protocol.stacked
         )
-        self.claim = stated_guarantee(setting, instead or protocol)
+        self.claim = run_once_for_guarantee(setting, instead or protocol)
         self.stacked = protocol.stacked
         self.single = protocol.scope == "release"
         own = protocol.noise_placement == "independent"
@@ -204,7 +204,7 @@ class FineTuneExperiment(ReplicatedExperiment):
         self.target = minimizer_or_fixed_point(
             setting.without, setting.kept, stacked=True
         )
-        self.claim = stated_guarantee(setting, protocol)
+        self.claim = run_once_for_guarantee(setting, protocol)
 
     def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return all peers' models after the protocol."""

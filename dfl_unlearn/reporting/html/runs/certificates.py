@@ -13,17 +13,20 @@ from dfl_unlearn.accounting.certificate import (
     Certificate,
     certificate_limitations,
 )
-from dfl_unlearn.accounting.evidence import HEADING, Evidence
+from dfl_unlearn.accounting.certificate_evidence import HEADING, Evidence
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.training_exposure import (
     Sent,
     training_messages_by_owner,
 )
 from dfl_unlearn.evaluation.audits.save_results import load_audits
-from dfl_unlearn.reporting.html import glossary, wording
+from dfl_unlearn.reporting.html import glossary
+from dfl_unlearn.reporting.html import text_formatting as wording
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS, certificate_status
-from dfl_unlearn.reporting.results.view import ResultsView
-from dfl_unlearn.unlearning.certificates.shared_assumptions import training_rounds
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    pre_request_training_rounds,
+)
 from dfl_unlearn.unlearning.contracts import Outcome
 
 _LINE = 90  # characters of a reason in a collapsed certificate
@@ -117,7 +120,7 @@ def _certificate_block(label: str, outcome: Outcome) -> Html:
     certificate = outcome.certificate
     status = certificate_status(certificate)
     summary = h.join(
-        h.tag("h3", label, wording.badge(status)),
+        h.tag("h3", label, wording.certificate_status_badge(status)),
         h.tag("span", _guarantee_line(certificate)),
         h.tag("span", _assumptions_line(certificate), class_="soft"),
     )
@@ -125,7 +128,7 @@ def _certificate_block(label: str, outcome: Outcome) -> Html:
     if certificate is not None:
         parts += _certificate_details(certificate)
     if outcome.evidence is not None:
-        parts.append(_evidence_block(outcome.evidence))
+        parts.append(_forget_set_evidence_block(outcome.evidence))
     accounts = outcome.ledger.table(sent=_messages_before_request(outcome))
     if accounts:
         groups: dict[Any, list[str]] = {}
@@ -183,7 +186,7 @@ def _guarantee_line(certificate: Certificate | None) -> str:
     if certificate.status == "exact":
         return f"As if the forget set had never been used{against}."
     it = "It" if certificate.status == "certified" else "Under assumptions it"
-    return f"{it} is certified at {wording.format_privacy(certificate)}{against}."
+    return f"{it} is certified at {wording.format_epsilon_delta(certificate)}{against}."
 
 
 def _assumptions_line(certificate: Certificate | None) -> str:
@@ -204,7 +207,7 @@ def _assumptions_line(certificate: Certificate | None) -> str:
     return f"{met}Messages sent before the request cannot be recalled."
 
 
-def _evidence_block(evidence: Evidence) -> Html:
+def _forget_set_evidence_block(evidence: Evidence) -> Html:
     """Return the measurements on the forget set, collapsed and labelled."""
     lines = str(evidence).splitlines()[1:]
     if not lines:
@@ -217,7 +220,7 @@ def _messages_before_request(outcome: Outcome) -> Sent | None:
     run = outcome.run
     owners = {entry.owner for entry in outcome.ledger.entries}
     return training_messages_by_owner(
-        run.topology, run.config, owners, training_rounds(run)
+        run.topology, run.config, owners, pre_request_training_rounds(run)
     )
 
 
@@ -228,7 +231,7 @@ def _certificate_details(certificate: Certificate) -> list[object]:
             ("Against", f"{wording.SCOPES[certificate.scope]} ({certificate.scope})")
         )
     if certificate.epsilon is not None and certificate.delta is not None:
-        facts.append(("Privacy", wording.format_privacy(certificate)))
+        facts.append(("Privacy", wording.format_epsilon_delta(certificate)))
     elif certificate.nominal_epsilon is not None:
         facts.append(
             (
@@ -261,7 +264,7 @@ def _certificate_details(certificate: Certificate) -> list[object]:
     parts: list[object] = [h.description_list(facts)] if facts else []
     if certificate.reasons:
         parts += [
-            wording.heading("Reasons for this status"),
+            wording.certificate_subheading("Reasons for this status"),
             h.bullet_list(certificate.reasons),
         ]
     if certificate.assumptions:
@@ -274,11 +277,14 @@ def _certificate_details(certificate: Certificate) -> list[object]:
         )
     if certificate.exposure:
         parts += [
-            wording.heading("Remaining exposure"),
+            wording.certificate_subheading("Remaining exposure"),
             h.bullet_list(certificate.exposure),
         ]
     if certificate.notes:
-        parts += [wording.heading("Notes"), h.bullet_list(certificate.notes)]
+        parts += [
+            wording.certificate_subheading("Notes"),
+            h.bullet_list(certificate.notes),
+        ]
     return parts
 
 

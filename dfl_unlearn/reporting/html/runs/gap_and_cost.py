@@ -5,9 +5,13 @@ from typing import Any
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.reporting.html import wording
+from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.html.document import Chart, chart_row, log_axis
-from dfl_unlearn.reporting.html.plotly_traces import axis, category_axis, whiskers
+from dfl_unlearn.reporting.html.plotly_traces import (
+    axis,
+    category_axis,
+    mean_with_range_whiskers,
+)
 from dfl_unlearn.reporting.results.figures.retraining_gap import (
     RetrainingGaps,
     retraining_gaps,
@@ -17,10 +21,10 @@ from dfl_unlearn.reporting.results.figures.series import (
     PeerRange,
     certificate_status,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
-def methods_section(view: ResultsView) -> Html:
+def gap_and_cost_section(view: ResultsView) -> Html:
     """Return the section; empty without outcomes."""
     if not view.outcomes:
         return Html()
@@ -32,7 +36,7 @@ def methods_section(view: ResultsView) -> Html:
         for line in table.summary():
             if line.metric == f"test-{view.run.score}" and line.after is not None:
                 if line.reference is not None:
-                    gap = wording.format_difference(
+                    gap = text_formatting.format_difference(
                         line.after - line.reference, line.unit
                     )
                 break
@@ -40,12 +44,14 @@ def methods_section(view: ResultsView) -> Html:
         rows.append(
             (
                 label,
-                wording.badge(certificate_status(outcome.certificate)),
+                text_formatting.certificate_status_badge(
+                    certificate_status(outcome.certificate)
+                ),
                 gap,
                 f"{cost.gradient_evaluations:,}",
                 f"{cost.messages:,}",
                 f"{cost.payload_bytes:,}",
-                wording.format_number(cost.computing_peers, ""),
+                text_formatting.format_number(cost.computing_peers, ""),
                 f"{cost.rounds:,}",
                 f"{cost.wall_seconds:.2f}",
                 f"{cost.simulated_seconds:.2f}",
@@ -88,7 +94,9 @@ def _gap_cost_chart(view: ResultsView, shown: RetrainingGaps) -> Chart:
             f"<br>{cost.messages:,} messages, {cost.payload_bytes:,} bytes"
             f"<br>{cost.rounds:,} rounds"
         )
-        data.append(whiskers(gap, "y", at=places[k], place=k, hover=hover))
+        data.append(
+            mean_with_range_whiskers(gap, "y", at=places[k], place=k, hover=hover)
+        )
     work = "gradient evaluations" + (" (0 drawn at 1)" if 0 in counts else "")
     return Chart(
         name="methods",
@@ -114,7 +122,7 @@ def _forget_gap_chart(shown: RetrainingGaps) -> Chart:
         title="Gap to retraining on the forget set",
         alt=f"{shown.metric}: {told}.",
         data=[
-            whiskers(gap, "x", at=k, place=k, hover=_hover(shown, gap))
+            mean_with_range_whiskers(gap, "x", at=k, place=k, hover=_hover(shown, gap))
             for k, gap in enumerate(shown.gaps)
         ],
         layout={

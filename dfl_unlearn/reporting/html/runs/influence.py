@@ -7,12 +7,12 @@ import numpy as np
 from matplotlib.colors import to_hex
 
 from dfl_unlearn._core.peer_names import format_peer_id
-from dfl_unlearn.engine.rounds.least_squares import is_closed_form
+from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
 from dfl_unlearn.reporting.html.document import (
     Chart,
     escape_for_plotly,
-    json_numbers,
     log_axis,
+    round_for_json,
 )
 from dfl_unlearn.reporting.html.plotly_traces import (
     Trace,
@@ -24,21 +24,21 @@ from dfl_unlearn.reporting.html.plotly_traces import (
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     MOST_FRAMES,
     MOST_SOURCES,
-    colour_levels,
+    colour_scale_floor,
     encode_shares,
-    influence_bar,
+    influence_colour_bar,
     influence_colours,
-    scale_floor,
+    log_colour_levels,
     share_decoding_params,
 )
 from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
 from dfl_unlearn.reporting.results.figures.influence import (
     InfluenceView,
     arrival_rounds,
-    hop_shares,
     influence_by_peer_and_round,
     influence_scale_floor,
     log_spaced_trace_rows,
+    mean_influence_by_hop,
 )
 from dfl_unlearn.reporting.results.figures.series import (
     Integers,
@@ -46,7 +46,7 @@ from dfl_unlearn.reporting.results.figures.series import (
     format_hops,
     horizontal_line,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 _FRONTS = (("var(--orange)", "circle"), ("var(--link)", "square"))
@@ -55,7 +55,11 @@ _ROW_LABELS = 40
 
 def influence_charts(view: ResultsView, trace: InfluenceTrace) -> tuple[Chart, ...]:
     """Return the heat map, hop curves and arrival chart of one peer's influence."""
-    return heat_map(view, trace), hop_chart(view, trace), _arrival_chart(view, trace)
+    return (
+        influence_heat_map(view, trace),
+        influence_by_hop_chart(view, trace),
+        _arrival_chart(view, trace),
+    )
 
 
 def hop_curves(
@@ -66,13 +70,13 @@ def hop_curves(
     return [curve(one, to_hex(shades[k]), digits, rows) for k, one in enumerate(curves)]
 
 
-def share_axis(title: str, low: float, high: float) -> dict[str, Any]:
+def log_percent_axis(title: str, low: float, high: float) -> dict[str, Any]:
     """Return a logarithmic axis of fractions, labelled in percent."""
     ends = np.log10([low, high]).round(3).tolist()
     return axis(title, type="log", tickformat="~p", dtick=1, range=ends)
 
 
-def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
+def influence_heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     """Return a heat map of every peer's fraction of the influence by round."""
     n, who = view.topology.n, view.called(trace.source)
     shown = influence_by_peer_and_round(trace, MOST_FRAMES)
@@ -110,8 +114,8 @@ def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
         empty = "the model is bitwise identical without the data"
     cells, extra = {}, None
     if trace.source == view.source_peer:
-        cells["z"] = colour_levels(shares, n).tolist()
-        cells["customdata"] = [json_numbers(line, 3) for line in shares]
+        cells["z"] = log_colour_levels(shares, n).tolist()
+        cells["customdata"] = [round_for_json(line, 3) for line in shares]
     else:  # one heat map per peer: one byte per cell keeps the report small
         extra = share_decoding_params(n) | {"cells": encode_shares(shares, n)}
     return Chart(
@@ -129,10 +133,10 @@ def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
                 "x": edges,
                 "y": names,
                 **cells,
-                "zmin": scale_floor(n),
+                "zmin": colour_scale_floor(n),
                 "zmax": 0,
                 "colorscale": influence_colours(n),
-                "colorbar": influence_bar(n, y=0.5, len=1.0),
+                "colorbar": influence_colour_bar(n, y=0.5, len=1.0),
                 "hovertemplate": "%{y}<br>round %{x:d}: %{customdata:.2p}"
                 "<extra></extra>",
             }
@@ -158,14 +162,16 @@ def _format_distance(hops: int) -> str:
     return format_hops(hops) if hops >= 0 else "not connected"
 
 
-def hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
+def influence_by_hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
     """Return a chart of the mean fraction by round, one curve per hop distance."""
     n, who = view.topology.n, view.called(trace.source)
     profile = trace.by_hop()
     ends = [int(trace.rounds[0]), max(int(trace.rounds[-1]), int(trace.rounds[0]) + 1)]
     even = horizontal_line(f"uniform {percent(1 / n)}", 1 / n, ends)
     data = hop_curves(
-        hop_shares(trace), ".2p", log_spaced_trace_rows(trace, 2 * MOST_FRAMES)
+        mean_influence_by_hop(trace),
+        ".2p",
+        log_spaced_trace_rows(trace, 2 * MOST_FRAMES),
     )
     data.append(reference_line(even, "var(--soft)", ".2p"))
     return Chart(
@@ -181,7 +187,7 @@ def hop_chart(view: InfluenceView, trace: InfluenceTrace) -> Chart:
         data=data,
         layout={
             "xaxis": axis("round", **log_axis(*ends)),
-            "yaxis": share_axis(
+            "yaxis": log_percent_axis(
                 "mean fraction per peer", influence_scale_floor(n), 1.3
             ),
         },

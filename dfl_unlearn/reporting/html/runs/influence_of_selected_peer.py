@@ -14,11 +14,16 @@ import numpy as np
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.reporting.html import wording
-from dfl_unlearn.reporting.html.document import Chart, chart, chart_row, data_script
+from dfl_unlearn.reporting.html import text_formatting
+from dfl_unlearn.reporting.html.document import (
+    Chart,
+    chart,
+    chart_row,
+    json_script_element,
+)
 from dfl_unlearn.reporting.html.runs import influence, interactive_topology, training
 from dfl_unlearn.reporting.results.figures.influence_matrix import pairwise_influence
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 _TITLE = "Spread of influence"
@@ -50,7 +55,7 @@ def influence_section(view: ResultsView) -> Html:
     pairs = None
     if view.topology.n <= interactive_topology.MOST_SOURCES:
         pairs = pairwise_influence(
-            view.run, own.rounds[interactive_topology.slider_rows(own)], keep
+            view.run, own.rounds[interactive_topology.slider_trace_rows(own)], keep
         )
     words = _peer_sentences(view, own)
     heat, *curves = influence.influence_charts(view, own)
@@ -59,10 +64,10 @@ def influence_section(view: ResultsView) -> Html:
         _peer_selector(view, of_peers, own.source) if of_peers else Html(),
         h.tag("p", words["reach"], id="reach", class_="lead", aria_live="polite"),
         h.tag("p", words["spread"], id="spread", class_="soft small"),
-        chart(interactive_topology.network_chart(view, pairs)),
+        chart(interactive_topology.topology_influence_chart(view, pairs)),
         chart_row(*curves),
         chart(heat),
-        data_script("of-peers", of_peers),
+        json_script_element("of-peers", of_peers),
     )
 
 
@@ -84,7 +89,7 @@ def _peer_sentences(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, st
     if trace.source in interactive_topology.departed_peers(view):
         spread += " This peer has left the network."
     reach = replace(trace, labels=view.topology.labels).reach()
-    return {"reach": wording.as_sentence(str(reach)), "spread": spread}
+    return {"reach": text_formatting.as_sentence(str(reach)), "spread": spread}
 
 
 def _compress_peer_content(view: ResultsView, trace: InfluenceTrace) -> str:

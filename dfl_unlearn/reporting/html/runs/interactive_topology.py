@@ -22,7 +22,7 @@ from dfl_unlearn.reporting.results.figures.influence_matrix import (
     PairwiseInfluence,
     first_arrival_rounds,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 MOST_FRAMES = 120
@@ -41,16 +41,18 @@ _MEASURED = {
 }
 
 
-def network_chart(view: InfluenceView, pairs: PairwiseInfluence | None) -> Chart:
+def topology_influence_chart(
+    view: InfluenceView, pairs: PairwiseInfluence | None
+) -> Chart:
     """Return the topology coloured by influence; ``network.js`` animates it.
 
     Fractions are quantized to one byte on a logarithmic scale, with a relative error of
     at most 2.3 % for 1,000 peers; arrival rounds are exact. ``pairs`` holds the rounds
-    of ``slider_rows``; with None, only one source's influence is included.
+    of ``slider_trace_rows``; with None, only one source's influence is included.
     """
     network, trace = view.topology, view.influence()
     n, source = network.n, trace.source
-    rows = slider_rows(trace)
+    rows = slider_trace_rows(trace)
     spread = trace.effective_spread()
     half = int((spread[rows] >= 0.5 * spread.max()).argmax())
     extra: dict[str, Any] = {
@@ -95,12 +97,12 @@ def network_chart(view: InfluenceView, pairs: PairwiseInfluence | None) -> Chart
         caption=_caption(view, of_all=pairs is not None),
         hook="network",
         extra=extra,
-        controls=_controls(len(rows), of_all=pairs is not None),
+        controls=_playback_controls(len(rows), of_all=pairs is not None),
         below=h.tag("div", class_="peers"),
     )
 
 
-def slider_rows(trace: InfluenceTrace) -> NDArray[np.int64]:
+def slider_trace_rows(trace: InfluenceTrace) -> NDArray[np.int64]:
     """Return the rows of a trace that the slider steps through."""
     n = len(trace.hops)
     room = max(2, _MOST_BYTES // n**2) if n <= MOST_SOURCES else MOST_FRAMES
@@ -121,7 +123,7 @@ def departed_peers(view: InfluenceView) -> set[int]:
 
 
 def influence_colours(n: int) -> list[list[Any]]:
-    """Return plotly's colour stops for influence, from ``scale_floor`` to log10(1).
+    """Return plotly's colour stops, from ``colour_scale_floor`` to log10(1).
 
     The first band is for peers that have not been reached.
     """
@@ -135,7 +137,7 @@ def influence_colours(n: int) -> list[list[Any]]:
     ]
 
 
-def influence_bar(n: int, **more: Any) -> dict[str, Any]:
+def influence_colour_bar(n: int, **more: Any) -> dict[str, Any]:
     """Return the colour bar of ``influence_colours``."""
     ticks = [
         t
@@ -143,7 +145,7 @@ def influence_bar(n: int, **more: Any) -> dict[str, Any]:
         if t > 2 * influence_scale_floor(n)
     ]
     ticks = [t for t in ticks if abs(np.log10(t * n)) > 0.4]
-    nothing = scale_floor(n) * (1 - _BAND / 2)
+    nothing = colour_scale_floor(n) * (1 - _BAND / 2)
     return {
         "tickvals": [nothing, *np.log10([*ticks, 1 / n]).round(4).tolist()],
         "ticktext": ["none", *map(percent, ticks), f"uniform {percent(1 / n)}"],
@@ -154,20 +156,24 @@ def influence_bar(n: int, **more: Any) -> dict[str, Any]:
     }
 
 
-def scale_floor(n: int) -> float:
+def colour_scale_floor(n: int) -> float:
     """Return the bottom of the colour scale, which represents exactly 0."""
     return round(float(np.log10(influence_scale_floor(n))) / (1 - _BAND), 4)
 
 
-def colour_levels(shares: NDArray[np.float64], n: int) -> NDArray[np.float64]:
+def log_colour_levels(shares: NDArray[np.float64], n: int) -> NDArray[np.float64]:
     """Return the log10 of fractions for the colour scale; 0 maps to its bottom."""
     logs = np.log10(np.maximum(shares, influence_scale_floor(n)))
-    return np.where(shares > 0, logs, scale_floor(n)).round(3)
+    return np.where(shares > 0, logs, colour_scale_floor(n)).round(3)
 
 
 def share_decoding_params(n: int) -> dict[str, Any]:
     """Return the parameters that the script needs to decode ``encode_shares``."""
-    return {"low": influence_scale_floor(n), "levels": _LEVELS, "band": scale_floor(n)}
+    return {
+        "low": influence_scale_floor(n),
+        "levels": _LEVELS,
+        "band": colour_scale_floor(n),
+    }
 
 
 def encode_shares(shares: NDArray[np.float64], n: int) -> str:
@@ -218,12 +224,12 @@ def _topology_plotly_traces(
         "marker": {
             "size": size,
             "symbol": ["diamond" if i in left else "circle" for i in range(n)],
-            "color": colour_levels(shares, n).tolist(),
-            "cmin": scale_floor(n),
+            "color": log_colour_levels(shares, n).tolist(),
+            "cmin": colour_scale_floor(n),
             "cmax": 0,
             "colorscale": influence_colours(n),
             "line": {"color": "var(--rim)", "width": 0.7},
-            "colorbar": influence_bar(
+            "colorbar": influence_colour_bar(
                 n, orientation="h", y=0, yanchor="top", len=0.9, ticks="outside"
             ),
         },
@@ -267,7 +273,7 @@ def _truncate_name(name: str) -> str:
     return name if len(name) <= _LETTERS else f"{name[: _LETTERS - 1]}…"
 
 
-def _controls(count: int, *, of_all: bool) -> Html:
+def _playback_controls(count: int, *, of_all: bool) -> Html:
     """Return the play button, slider and direction menu, which the script reveals."""
     ways = [("out", "its influence on others"), ("in", "others' influence on it")]
     if not of_all:

@@ -7,8 +7,8 @@ import dfl_unlearn
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.reporting.html import wording
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.html import text_formatting
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 def settings_section(view: ResultsView) -> Html:
@@ -20,18 +20,18 @@ def settings_section(view: ResultsView) -> Html:
     ]
     versions = run.info.get("versions", {"dfl_unlearn": dfl_unlearn.__version__})
     facts = [
-        ("Run", wording.run_name(view)),
+        ("Run", text_formatting.run_name(view)),
         ("Digest", h.tag("code", run.digest, class_="hash")),
         ("Versions", ", ".join(f"{k} {v}" for k, v in versions.items())),
         *(
             (
                 "BLAS" if key == "blas" else key.replace("_", " ").capitalize(),
-                _format_fact(value),
+                _format_dict_list(value),
             )
             for key, value in run.info.get("arithmetic", {}).items()
         ),
     ]
-    faults = _fault_facts(run)
+    faults = _network_fault_settings(run)
     return h.section(
         "Settings",
         h.description_list(faults) if faults else Html(),
@@ -55,7 +55,7 @@ def footer() -> Html:
     )
 
 
-def _fault_facts(run: TrainedRun) -> list[tuple[str, str]]:
+def _network_fault_settings(run: TrainedRun) -> list[tuple[str, str]]:
     """Return the simulated network faults of training; [] if none were configured."""
     if not run.config.faults:
         return []
@@ -68,7 +68,7 @@ def _fault_facts(run: TrainedRun) -> list[tuple[str, str]]:
     ]
 
 
-def _format_fact(value: object) -> object:
+def _format_dict_list(value: object) -> object:
     """Format a list of dictionaries, such as the BLAS libraries, as a string."""
     if not isinstance(value, list):
         return value

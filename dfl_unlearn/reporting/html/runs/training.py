@@ -15,16 +15,16 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     category_axis,
     curve,
     marker_trace,
+    mean_with_range_whiskers,
     status_marker,
-    whiskers,
 )
 from dfl_unlearn.reporting.results.figures.series import Series, evenly_spaced_indices
 from dfl_unlearn.reporting.results.figures.training import (
     ScoreCurves,
-    consensus_curve,
-    score_curves,
+    consensus_distance_curve,
+    score_curves_on_test_set,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 _MOST_POINTS = 600  # per curve, to keep the report small
 _BLUE = "var(--link)"
@@ -35,7 +35,7 @@ def training_section(view: ResultsView) -> Html:
     history = view.run.history
     if history is None or not len(history.rounds):
         return Html()
-    scores = score_curves(view)
+    scores = score_curves_on_test_set(view)
     final = [_final_score_chart(scores)] if scores.final else []
     curves = chart_row(
         *peer_training_charts(view, view.source_peer), _consensus_chart(view, history)
@@ -50,7 +50,7 @@ def peer_training_charts(view: ResultsView, peer: int) -> list[Chart]:
         return []
     own = Series(view.called(peer), history.rounds, history.accuracy[:, peer])
     left = peer in view.topology.left  # its column holds the mean of the others
-    return [_accuracy_chart(score_curves(view), [] if left else [own])]
+    return [_accuracy_chart(score_curves_on_test_set(view), [] if left else [own])]
 
 
 def _accuracy_chart(scores: ScoreCurves, own: list[Series]) -> Chart:
@@ -95,7 +95,7 @@ def _final_score_chart(scores: ScoreCurves) -> Chart:
         )
         told.append(f"{one.name} {mean}")
         hover = f"<br>mean {mean}<br>worst {low}, best {high}"
-        data.append(whiskers(one, "x", at=k, place=k - 1, hover=hover))
+        data.append(mean_with_range_whiskers(one, "x", at=k, place=k - 1, hover=hover))
     ticks = ".1%" if scores.fraction else ""
     return Chart(
         name="final-accuracy",
@@ -115,7 +115,7 @@ def _final_score_chart(scores: ScoreCurves) -> Chart:
 
 
 def _consensus_chart(view: ResultsView, history: History) -> Chart:
-    shown = consensus_curve(view)
+    shown = consensus_distance_curve(view)
     rows = evenly_spaced_indices(len(history.rounds), _MOST_POINTS)
     data, after = [curve(shown.training, _BLUE, ".3g", rows)], ""
     for k, (claim, point) in enumerate(shown.after):

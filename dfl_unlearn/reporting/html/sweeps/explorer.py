@@ -11,24 +11,24 @@ from typing import Any
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
-from dfl_unlearn.reporting.html.document import Chart, chart, data_script
+from dfl_unlearn.reporting.html.document import Chart, chart, json_script_element
 from dfl_unlearn.reporting.html.glossary import describe_metric
-from dfl_unlearn.reporting.html.sweeps.guarantee_markers import (
+from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     COLOURS,
     GREY,
     INK,
     SYMBOLS,
+    drop_down_menu,
     format_guarantee,
-    number_text,
+    format_table_number,
     round_for_chart,
-    select_menu,
 )
 from dfl_unlearn.reporting.results.figures.sweep_data import (
     Group,
     Place,
     SummaryLine,
     SweepLines,
-    cell_text,
+    axis_value_text,
 )
 
 MOST_VALUES = 30_000
@@ -60,7 +60,7 @@ def build_explorer(sweep: SweepLines) -> Explorer | None:
         if kept and used > MOST_VALUES:
             break
         kept.append(kind)
-    names = _metric_names(kept)
+    names = _metric_display_names(kept)
     data = _explorer_data(sweep, {kind: kinds[kind] for kind in kept}, names)
     start = _default_metric_index(kept)
     figure = Chart(
@@ -79,7 +79,7 @@ def build_explorer(sweep: SweepLines) -> Explorer | None:
     )
     heat = _heat_map(sweep, names, start, kinds[kept[start]])
     return Explorer(
-        explorer=h.join(data_script("sweep-data", data), chart(figure)),
+        explorer=h.join(json_script_element("sweep-data", data), chart(figure)),
         heat=heat,
         left_out=len(kinds) - len(kept),
     )
@@ -121,7 +121,7 @@ def _group_by_metric(
     }
 
 
-def _metric_names(kinds: Sequence[tuple[str, str, str]]) -> list[str]:
+def _metric_display_names(kinds: Sequence[tuple[str, str, str]]) -> list[str]:
     """Return the metrics' display names, with their set where it is ambiguous."""
     counts = Counter(metric for metric, _, _ in kinds)
     return [
@@ -192,7 +192,7 @@ def _explorer_data(
 def _json_axis_value(value: Any) -> Any:
     """Return an axis value as a number or a string."""
     if isinstance(value, bool) or not isinstance(value, int | float):
-        return cell_text(value)
+        return axis_value_text(value)
     return value
 
 
@@ -201,13 +201,13 @@ def _controls(sweep: SweepLines, names: Sequence[str], start: int) -> Html:
     colours = ["protocol", "guarantee", *sweep.axis_names]
     return h.tag(
         "div",
-        h.tag("span", select_menu("explorer-metric", "Metric", names, start)),
-        h.tag("span", select_menu("explorer-world", "when", _WORLD_WORDS, 1)),
+        h.tag("span", drop_down_menu("explorer-metric", "Metric", names, start)),
+        h.tag("span", drop_down_menu("explorer-world", "when", _WORLD_WORDS, 1)),
         h.tag(
             "span",
-            select_menu("explorer-x", "against", across, 2 if sweep.axes else 0),
+            drop_down_menu("explorer-x", "against", across, 2 if sweep.axes else 0),
         ),
-        h.tag("span", select_menu("explorer-colour", "coloured by", colours)),
+        h.tag("span", drop_down_menu("explorer-colour", "coloured by", colours)),
         class_="controls",
     )
 
@@ -236,11 +236,15 @@ def _heat_map(
         "requests, a cell is the mean of its points and shows their number.",
         controls=h.tag(
             "div",
-            h.tag("span", select_menu("heat-metric", "Metric", names, start)),
-            h.tag("span", select_menu("heat-world", "when", _WORLD_WORDS, 1)),
-            h.tag("span", select_menu("heat-protocol", "of", protocols)),
-            h.tag("span", select_menu("heat-x", "across", sweep.axis_names, varied[0])),
-            h.tag("span", select_menu("heat-y", "down", sweep.axis_names, varied[1])),
+            h.tag("span", drop_down_menu("heat-metric", "Metric", names, start)),
+            h.tag("span", drop_down_menu("heat-world", "when", _WORLD_WORDS, 1)),
+            h.tag("span", drop_down_menu("heat-protocol", "of", protocols)),
+            h.tag(
+                "span", drop_down_menu("heat-x", "across", sweep.axis_names, varied[0])
+            ),
+            h.tag(
+                "span", drop_down_menu("heat-y", "down", sweep.axis_names, varied[1])
+            ),
             class_="controls",
         ),
         below=h.tag("figcaption", "", id="heat-words", aria_live="polite"),
@@ -256,8 +260,8 @@ def _alt_text(lines: Sequence[SummaryLine], name: str) -> str:
         ranges.setdefault(line.group[1], []).append(value.mean)
     unit = lines[0].unit
     said = [
-        f"{protocol} {number_text(min(values), unit)} to "
-        f"{number_text(max(values), unit)} over {len(values)} points"
+        f"{protocol} {format_table_number(min(values), unit)} to "
+        f"{format_table_number(max(values), unit)} over {len(values)} points"
         for protocol, values in ranges.items()
     ]
     return f"{name} after the request: {'; '.join(said)}."

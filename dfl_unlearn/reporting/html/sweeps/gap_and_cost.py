@@ -6,18 +6,18 @@ from typing import Any
 
 from dfl_unlearn.reporting.html.document import Chart, log_axis
 from dfl_unlearn.reporting.html.plotly_traces import axis
-from dfl_unlearn.reporting.html.sweeps.guarantee_markers import (
+from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     LEGEND,
+    certificate_status_marker,
     chart_with_menu,
     error_bars,
     format_guarantee,
-    hover,
-    legend_name,
-    marker,
-    palette,
+    hover_label,
+    layout_with_legend_below,
     percent,
+    protocol_colours,
     round_for_chart,
-    sweep_layout,
+    wrap_legend_name,
 )
 from dfl_unlearn.reporting.results.figures.sweep_data import (
     Group,
@@ -38,7 +38,7 @@ LEAST_GAP = 1e-3
 """Smaller gaps are drawn at this value, because the axis is logarithmic."""
 
 
-def methods_chart(sweep: SweepLines) -> Chart | None:
+def gap_and_cost_chart(sweep: SweepLines) -> Chart | None:
     """Return the chart, or None without test accuracy, a reference or a cost."""
     variants = [
         variant for cost in COSTS if (variant := _gap_vs_cost_plot(sweep, *cost))
@@ -72,7 +72,7 @@ def _gap_vs_cost_plot(
     by_trace: dict[tuple[str, str], list[Group]] = {}
     for group in costs:
         by_trace.setdefault((group[1], sweep.claim(group).status), []).append(group)
-    colours = palette([protocol for protocol, _ in by_trace])
+    colours = protocol_colours([protocol for protocol, _ in by_trace])
     positive = [cost for cost in costs.values() if cost > 0]
     least = min(positive, default=1.0) / 3
     places = [cost or least for cost in costs.values()]
@@ -86,12 +86,12 @@ def _gap_vs_cost_plot(
         return {"text": text, "hovertemplate": "%{text}<extra></extra>"}
 
     for (protocol, status), groups in by_trace.items():
-        look = marker(status, colours[protocol])
+        look = certificate_status_marker(status, colours[protocol])
         data.append(
             {
                 "type": "scatter",
                 "mode": "markers",
-                "name": legend_name(label_with_status(protocol, status)),
+                "name": wrap_legend_name(label_with_status(protocol, status)),
                 "x": [round_for_chart(costs[group] or least) for group in groups],
                 "y": [
                     round_for_chart(max(sweep.retraining_gaps[group][0], LEAST_GAP))
@@ -106,7 +106,7 @@ def _gap_vs_cost_plot(
         )
     tops = (gap + (spread or 0.0) for gap, spread, _ in sweep.retraining_gaps.values())
     highest = max(LEAST_GAP, *tops)
-    layout = sweep_layout(
+    layout = layout_with_legend_below(
         xaxis=axis(words + free, **log_axis(min(places) / 1.6, max(places) * 1.6)),
         yaxis=axis(
             "gap to retraining",
@@ -122,7 +122,7 @@ def _gap_vs_cost_plot(
 
 def _hover_text(sweep: SweepLines, group: Group, cost: float, words: str) -> str:
     gap, spread, seeds = sweep.retraining_gaps[group]
-    return hover(
+    return hover_label(
         group[1],
         sweep.format_point(group[0]),
         f"gap {percent(gap)}"

@@ -5,14 +5,14 @@ from typing import Any
 
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
 from dfl_unlearn.reporting.html.plotly_traces import Trace, axis
-from dfl_unlearn.reporting.html.sweeps.guarantee_markers import (
+from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     COLOURS,
     error_bars,
-    hover,
+    hover_label,
+    layout_with_legend_below,
     round_for_chart,
-    sweep_layout,
 )
-from dfl_unlearn.reporting.results.figures.series import spans_magnitudes
+from dfl_unlearn.reporting.results.figures.series import suits_log_axis
 from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
     GapPanel,
     NetworkPoint,
@@ -50,7 +50,7 @@ def spread_vs_spectral_gap_chart(panels: Sequence[GapPanel]) -> Chart | None:
     points = [point for panel in panels for point in panel.points]
     families = list(dict.fromkeys(point.family for point in points))
     largest = max(1, *(point.peers for point in points))
-    data, layout, named = [], sweep_layout(), set()
+    data, layout, named = [], layout_with_legend_below(), set()
     for k, panel in enumerate(panels):
         n = str(k + 1) if k else ""
         for number, family in enumerate(families):
@@ -84,7 +84,7 @@ def spread_vs_spectral_gap_chart(panels: Sequence[GapPanel]) -> Chart | None:
 
 
 def _axis(title: str, values: Sequence[float]) -> dict[str, Any]:
-    scale = {"type": "log", "dtick": "D2"} if spans_magnitudes(values) else {}
+    scale = {"type": "log", "dtick": "D2"} if suits_log_axis(values) else {}
     return axis(title, **scale)
 
 
@@ -109,7 +109,7 @@ def _family_trace(
             "line": {"width": 1, "color": "var(--paper)"},
         },
         "text": [
-            hover(
+            hover_label(
                 f"{p.family}, {p.peers} peers",
                 f"spectral gap {p.gap.mean:.4g}",
                 f"{name} {p.value.mean:.4g}"

@@ -6,22 +6,22 @@ from typing import Any
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
 from dfl_unlearn.reporting.html.plotly_traces import Trace, axis, reference_line
-from dfl_unlearn.reporting.html.sweeps.guarantee_markers import (
+from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     DASHES,
     GREY,
     INK,
     LEGEND,
+    certificate_status_marker,
     chart_with_menu,
     error_bars,
+    format_accuracy_or_error,
     format_guarantee,
     format_over_seeds,
-    hover,
-    legend_name,
-    marker,
-    palette,
+    hover_label,
+    layout_with_legend_below,
+    protocol_colours,
     round_for_chart,
-    score_text,
-    sweep_layout,
+    wrap_legend_name,
 )
 from dfl_unlearn.reporting.results.figures.sweep_data import (
     SummaryLine,
@@ -30,7 +30,7 @@ from dfl_unlearn.reporting.results.figures.sweep_data import (
 )
 from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
     PrivacyPanel,
-    plottable_panels,
+    panels_with_epsilon,
 )
 
 _REFERENCES: tuple[tuple[World, str, str, bool | str], ...] = (
@@ -39,12 +39,14 @@ _REFERENCES: tuple[tuple[World, str, str, bool | str], ...] = (
 )
 
 
-def privacy_chart(panels: Sequence[PrivacyPanel]) -> Chart | None:
+def privacy_utility_chart(panels: Sequence[PrivacyPanel]) -> Chart | None:
     """Return the chart with a menu of settings; None with fewer than two epsilons."""
-    shown = plottable_panels(panels)
+    shown = panels_with_epsilon(panels)
     if not shown:
         return None
-    colours = palette([curve.name for panel in shown for curve in panel.curves])
+    colours = protocol_colours(
+        [curve.name for panel in shown for curve in panel.curves]
+    )
     what = "Accuracy" if shown[0].metric == "test-accuracy" else "Test error"
     return chart_with_menu(
         "Setting",
@@ -63,7 +65,7 @@ def _panel_variant(panel: PrivacyPanel, colours: Mapping[str, str]) -> dict[str,
     digits, ticks = (".1%", ".0%") if panel.unit == "fraction" else (".4g", "")
     data = [
         reference_line(series, colour, digits, dash)
-        | {"name": legend_name(series.name), "visible": visible}
+        | {"name": wrap_legend_name(series.name), "visible": visible}
         for world, colour, dash, visible in _REFERENCES
         for series in panel.reference_lines(world)
     ]
@@ -71,7 +73,7 @@ def _panel_variant(panel: PrivacyPanel, colours: Mapping[str, str]) -> dict[str,
         aside = {"uid": f"curve{k}", "meta": {"aside": curve.aside if curve.x else 0}}
         data.append(_trace(curve, colours[curve.name]) | aside)
     exact = {"tickvals": panel.ticks, "ticktext": [f"{x:g}" for x in panel.ticks]}
-    layout = sweep_layout(
+    layout = layout_with_legend_below(
         xaxis=axis("epsilon (smaller is stronger)", type="log", domain=[0, 1]),
         yaxis=axis(panel.metric.replace("-", " "), tickformat=ticks),
     )
@@ -95,11 +97,11 @@ def _panel_variant(panel: PrivacyPanel, colours: Mapping[str, str]) -> dict[str,
 
 def _trace(curve: SweepCurve, colour: str) -> Trace:
     status = curve.claims[0]
-    look, dash = marker(status, colour), DASHES.get(status, "dot")
+    look, dash = certificate_status_marker(status, colour), DASHES.get(status, "dot")
     return {
         "type": "scatter",
         "mode": "lines+markers" if curve.can_connect_points else "markers",
-        "name": legend_name(
+        "name": wrap_legend_name(
             label_with_status(curve.name, status, nominal=bool(curve.x))
         ),
         "x": [*map(round_for_chart, curve.x)]
@@ -118,7 +120,7 @@ def _hover(name: str, line: SummaryLine) -> str:
     value = line.worlds["after"]
     lacking = f"only {value.count} of {value.asked} seeds"
     seeds = "" if value.count == value.asked else lacking
-    return hover(
+    return hover_label(
         name, format_over_seeds(value, line.unit), format_guarantee(line.claim), seeds
     )
 
@@ -127,7 +129,7 @@ def _alt_text(panel: PrivacyPanel) -> str:
     """Return a panel's alternative text, with its key numbers."""
 
     def score(line: SummaryLine) -> str:
-        return score_text(line.worlds["after"].mean, panel.unit)
+        return format_accuracy_or_error(line.worlds["after"].mean, panel.unit)
 
     words = []
     for name, lines in panel.lines_by_protocol.items():
@@ -139,7 +141,9 @@ def _alt_text(panel: PrivacyPanel) -> str:
         )
         words.append(f"{name}: {' to '.join(ends)}")
     levels = panel.reference_lines("reference")
-    retrained = {score_text(y, panel.unit) for series in levels for y in series.y}
+    retrained = {
+        format_accuracy_or_error(y, panel.unit) for series in levels for y in series.y
+    }
     if retrained:
         words.append(f"retrained: {' and '.join(sorted(retrained)[:4])}")
     setting = f"With {panel.name}: " if panel.name else ""

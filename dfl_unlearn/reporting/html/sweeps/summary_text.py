@@ -5,14 +5,14 @@ from collections import Counter
 from collections.abc import Sequence
 
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.reporting.html.sweeps.guarantee_markers import (
-    format_over_seeds,
-    percent,
-)
 from dfl_unlearn.reporting.html.sweeps.influence_vs_spectral_gap import (
     describe_correlations,
 )
-from dfl_unlearn.reporting.html.wording import SCOPES
+from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
+    format_over_seeds,
+    percent,
+)
+from dfl_unlearn.reporting.html.text_formatting import SCOPES
 from dfl_unlearn.reporting.results.figures.sweep_data import (
     CombinedGuarantee,
     SeedStatistics,
@@ -65,7 +65,9 @@ def _describe_privacy(panels: Sequence[PrivacyPanel]) -> tuple[str, ...]:
     if shared:
         return _describe_ranking(*shared)
     claimed = [
-        (panel, *point) for panel in panels for point in _guaranteed_points(panel)
+        (panel, *point)
+        for panel in panels
+        for point in _points_with_positive_epsilon(panel)
     ]
     if not claimed:
         return ()
@@ -78,7 +80,7 @@ def _describe_privacy(panels: Sequence[PrivacyPanel]) -> tuple[str, ...]:
     )
 
 
-def _guaranteed_points(
+def _points_with_positive_epsilon(
     panel: PrivacyPanel,
 ) -> list[tuple[str, float, CombinedGuarantee, SeedStatistics]]:
     """Return (protocol, epsilon, guarantee, accuracy) for guarantees with ε > 0."""
@@ -97,7 +99,7 @@ def _most_common_epsilon(
     found: dict[float, list[_Rivals]] = {}
     for panel in panels:
         at: dict[float, dict[str, tuple[CombinedGuarantee, SeedStatistics]]] = {}
-        for name, epsilon, claim, value in _guaranteed_points(panel):
+        for name, epsilon, claim, value in _points_with_positive_epsilon(panel):
             if claim.status != "exact":
                 at.setdefault(_round_epsilon(epsilon), {})[name] = (claim, value)
         for epsilon, protocols in at.items():
@@ -169,10 +171,10 @@ def _describe_ranking(epsilon: float, compared: Sequence[_Rivals]) -> tuple[str,
             f"{name} in {count}" for name, count in Counter(best).items()
         )
         verdict = f"The best protocol depends on the setting: {counts} of {settings}."
-    return text, verdict, _observer_warning(compared)
+    return text, verdict, _different_observers_warning(compared)
 
 
-def _observer_warning(compared: Sequence[_Rivals]) -> str:
+def _different_observers_warning(compared: Sequence[_Rivals]) -> str:
     """Return a warning if the guarantees hold against different observers."""
     names: dict[str, dict[str, None]] = {}
     for _, protocols in compared:

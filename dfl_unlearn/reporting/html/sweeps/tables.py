@@ -11,15 +11,15 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.reporting.html.sweeps.explorer import metric_sort_key
-from dfl_unlearn.reporting.html.sweeps.guarantee_markers import number_text
+from dfl_unlearn.reporting.html.sweeps.markers_and_menus import format_table_number
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figures.sweep_data import (
     SeedStatistics,
     SummaryLine,
     SweepLines,
-    cell_text,
+    axis_value_text,
 )
-from dfl_unlearn.reporting.results.sweep import Case
+from dfl_unlearn.reporting.results.sweep_view import Case
 
 MOST_LINES = 5000
 MOST_CASES = 1000
@@ -33,11 +33,11 @@ def summary_table(sweep: SweepLines, *, room: int) -> Html:
 
     Whole metrics are omitted to keep it within ``room`` bytes.
     """
-    lines, left_out = _limit_lines(sweep.lines, MOST_LINES)
+    lines, left_out = _metrics_within_line_limit(sweep.lines, MOST_LINES)
     table = _render_summary(sweep, lines, left_out)
     if len(table) > room:
         most = max(1, int(len(lines) * room / len(table)))
-        table = _render_summary(sweep, *_limit_lines(sweep.lines, most))
+        table = _render_summary(sweep, *_metrics_within_line_limit(sweep.lines, most))
     return table
 
 
@@ -140,7 +140,7 @@ def failures_table(sweep: SweepLines) -> Html:
     return h.join(h.tag("h3", "Failed cases"), *again, table)
 
 
-def rejections_table(sweep: SweepLines) -> Html:
+def rejected_requests_table(sweep: SweepLines) -> Html:
     """Return the rejected requests with their reasons; empty if there are none."""
     counts: Counter[tuple[str, str, str]] = Counter()
     for case in sweep.view.cases:
@@ -181,16 +181,16 @@ def _summary_row(sweep: SweepLines, line: SummaryLine, requests: bool) -> list[o
     after = line.after
     shown = after or next(iter(line.worlds.values()), None)
     return [
-        *map(cell_text, place),
+        *map(axis_value_text, place),
         protocol,
         CLAIM_WORDS[line.claim.status],
         *([request] if requests else []),
         line.metric,
         line.set,
         *(_format_mean(line, line.worlds.get(world)) for world in WORLDS),
-        "-" if after is None else number_text(after.spread, line.unit),
-        "-" if after is None else number_text(after.worst, line.unit),
-        "-" if after is None else number_text(after.peer_worst, line.unit),
+        "-" if after is None else format_table_number(after.spread, line.unit),
+        "-" if after is None else format_table_number(after.worst, line.unit),
+        "-" if after is None else format_table_number(after.peer_worst, line.unit),
         line.unit,
         "0" if shown is None else _format_seed_count(shown),
     ]
@@ -199,7 +199,7 @@ def _summary_row(sweep: SweepLines, line: SummaryLine, requests: bool) -> list[o
 def _format_mean(line: SummaryLine, value: SeedStatistics | None) -> str:
     if value is None:
         return line.note or "-"
-    return number_text(value.mean, line.unit)
+    return format_table_number(value.mean, line.unit)
 
 
 def _format_seed_count(value: SeedStatistics) -> str:
@@ -208,7 +208,7 @@ def _format_seed_count(value: SeedStatistics) -> str:
     return f"{value.count} of {value.asked}"
 
 
-def _limit_lines(
+def _metrics_within_line_limit(
     lines: Sequence[SummaryLine], most: int
 ) -> tuple[list[SummaryLine], str]:
     """Select whole metrics up to ``most`` lines, and describe those omitted."""

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from dfl_unlearn._core.peer_names import peer_labels
 from dfl_unlearn.reporting.plots._style import INFLUENCE, INK, has_glyphs
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     small_font_size,
     text_height,
     text_width,
@@ -85,7 +85,7 @@ def _push_apart(places: NDArray[np.float64], least: float) -> NDArray[np.float64
     return places
 
 
-def draw_network(
+def draw_topology_with_influence(
     axes: Axes,
     network: Topology,
     places: NDArray[np.float64],
@@ -105,7 +105,9 @@ def draw_network(
     n, edges, half = network.n, network.edges, 36 * np.array(inches)
     names = peer_labels(network.labels) if named and n <= _LABELLED else ()
     dot = float(
-        np.clip(np.sqrt(1.1 * half.prod() / n), 2, font_scaled(19 if named else 14))
+        np.clip(
+            np.sqrt(1.1 * half.prod() / n), 2, scale_length_to_font(19 if named else 14)
+        )
     )
     inner = (half - dot / 2 - 4 - (1.6 * small_font_size() if any(names) else 0)).clip(
         min=1
@@ -129,7 +131,7 @@ def draw_network(
     axes.set(xlim=(-half[0] / unit, half[0] / unit), aspect="equal")
     axes.set(ylim=(-half[1] / unit, half[1] / unit))
     axes.set_axis_off()
-    size, at = min(0.6 * dot, font_scaled(9)), unit * places
+    size, at = min(0.6 * dot, scale_length_to_font(9)), unit * places
     if n > _LABELLED or size < _TINY:
         return
     look: Any = {"ha": "center", "in_layout": False, "zorder": 5}
@@ -165,7 +167,9 @@ def _place_names(
         if not names[i] or not has_glyphs(names[i]):
             continue
         name = wrap_to_width(
-            escape_long_label(names[i]), font_scaled(0.9), small_font_size()
+            escape_without_truncating(names[i]),
+            scale_length_to_font(0.9),
+            small_font_size(),
         )
         reach = np.array(_text_box(at[i], name, small_font_size()).size) / 2
         for side in ((0, -1), (0, 1), (1, 0), (-1, 0)):

@@ -20,7 +20,7 @@ from matplotlib.font_manager import FontProperties
 from matplotlib.lines import Line2D
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import make_folder, write_file
+from dfl_unlearn._core.files.atomic_write import make_folder, write_file
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots._style import WIDTH
 from dfl_unlearn.reporting.plots.formats import DPI, FORMATS, Format
@@ -29,10 +29,10 @@ from dfl_unlearn.reporting.plots.paper.layout import (
     clipped_or_overlapping_labels,
     frozen_layout,
 )
-from dfl_unlearn.reporting.plots.paper.page_style import NARROW, FigureSpec
+from dfl_unlearn.reporting.plots.paper.size_and_font import NARROW, FigureSpec
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     small_font_size,
     text_height,
     text_width,
@@ -163,20 +163,22 @@ def keep_rows(figure: Figure, rows: Callable[[], Rows]) -> None:
         figure.rows = rows
 
 
-def figure_spec(figure: Figure) -> FigureSpec:
+def requested_size_and_font(figure: Figure) -> FigureSpec:
     """Return the size and font settings requested for a figure."""
     return figure.sheet if isinstance(figure, PaperFigure) else FigureSpec()
 
 
-def available_width(figure: Figure, usual: float = WIDTH) -> tuple[float, bool]:
+def width_and_panel_stacking(
+    figure: Figure, usual: float = WIDTH
+) -> tuple[float, bool]:
     """Return the figure's width, and whether panels must be stacked vertically."""
-    width = figure_spec(figure).width or font_scaled(usual)
-    return width, width < font_scaled(NARROW)
+    width = requested_size_and_font(figure).width or scale_length_to_font(usual)
+    return width, width < scale_length_to_font(NARROW)
 
 
 def resize(figure: Figure, width: float, height: float) -> None:
     """Set the dimensions of a figure that the user has not fixed."""
-    sheet = figure_spec(figure)
+    sheet = requested_size_and_font(figure)
     figure.set_size_inches(sheet.width or width, sheet.height or round(height, 2))
 
 
@@ -187,11 +189,13 @@ def add_height(figure: Figure, height: float) -> None:
 
 def add_title(figure: Figure, text: str) -> float:
     """Add a title (the user's takes precedence) and return the height it adds."""
-    asked, width = figure_spec(figure).title, figure.get_figwidth()
+    asked, width = requested_size_and_font(figure).title, figure.get_figwidth()
     if not (text := text if asked is None else asked):
         return 0.0
-    font = FontProperties(size=font_scaled(9.5), weight=rcParams["axes.titleweight"])
-    text = wrap_to_width(escape_long_label(text), width - 2 * MARGIN, font)
+    font = FontProperties(
+        size=scale_length_to_font(9.5), weight=rcParams["axes.titleweight"]
+    )
+    text = wrap_to_width(escape_without_truncating(text), width - 2 * MARGIN, font)
     height = text_height([text], font.get_size()) + 2 * MARGIN
     add_height(figure, height)
     title = figure.suptitle(text, x=MARGIN / width, ha="left", fontproperties=font)
@@ -263,6 +267,6 @@ def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:
     TrueType, as publishers require.
     """
     buffer = io.BytesIO()
-    with rc_context(figure_spec(figure).style), frozen_layout(figure):
+    with rc_context(requested_size_and_font(figure).style), frozen_layout(figure):
         figure.savefig(buffer, format=format, dpi=dpi, metadata=_STAMPS[format])
     return buffer.getvalue()

@@ -34,8 +34,8 @@ class FittingLayout(ConstrainedLayoutEngine):
         for axes in fig.axes:
             _separate_line_labels(axes, fig.dpi)
             if axes.axison and axes.name == "rectilinear":
-                _thin_ticks(axes.xaxis, 0.02 * fig.dpi)
-                _thin_ticks(axes.yaxis, 0)
+                _drop_overlapping_ticks(axes.xaxis, 0.02 * fig.dpi)
+                _drop_overlapping_ticks(axes.yaxis, 0)
         return grids
 
 
@@ -79,7 +79,7 @@ def _all_texts(figure: Figure) -> Iterator[Text]:
         for axis in (axes.xaxis, axes.yaxis) if axes.axison else ():
             if axis.get_visible():
                 yield axis.label
-                yield from _visible_ticks(axis).values()
+                yield from _visible_tick_labels(axis).values()
 
 
 def _wrap_labels(axes: Axes, figure: Figure) -> bool:
@@ -119,7 +119,7 @@ def _separate_line_labels(axes: Axes, dpi: float) -> None:
             name.xy = (1.0, y)
 
 
-def _visible_ticks(axis: Axis) -> dict[float, Text]:
+def _visible_tick_labels(axis: Axis) -> dict[float, Text]:
     """Return the visible tick labels of an axis, by ascending position."""
     low, high = sorted(axis.get_view_interval())
     slack = 1e-10 * (high - low)
@@ -129,9 +129,9 @@ def _visible_ticks(axis: Axis) -> dict[float, Text]:
     return {at: pairs[at] for at in sorted(pairs) if low - slack <= at <= high + slack}
 
 
-def _thin_ticks(axis: Axis, gap: float) -> None:
+def _drop_overlapping_ticks(axis: Axis, gap: float) -> None:
     """Drop numeric ticks that overlap their predecessor; named ticks all stay."""
-    ticks = _visible_ticks(axis)
+    ticks = _visible_tick_labels(axis)
     if isinstance(axis.get_major_formatter(), FixedFormatter) or any(
         text.get_text()[:1].isalpha() or text.get_rotation() for text in ticks.values()
     ):

@@ -20,17 +20,17 @@ _PART = re.compile(r".+?(?:[-_/=,]|\.(?!\d)|$) *")
 _LETTER = re.compile(r"\\\$|.")  # an escaped dollar sign is one character
 
 
-def font_scaled(length: float) -> float:
+def scale_length_to_font(length: float) -> float:
     """Scale a length designed for a 9-point font to the current font size."""
     return float(length * rcParams["font.size"] / STYLE["font.size"])
 
 
 def small_font_size() -> float:
     """Return the font size of legends and notes, in points."""
-    return font_scaled(SMALLEST)
+    return scale_length_to_font(SMALLEST)
 
 
-def escape_long_label(text: str) -> str:
+def escape_without_truncating(text: str) -> str:
     """Escape user-supplied text that will be wrapped rather than truncated."""
     return escape_label(text, _LONGEST)
 
@@ -67,8 +67,10 @@ def wrap_to_width(text: str, width: float, font: Font) -> str:
 def wrapped_row_labels(names: Iterable[str], width: float) -> tuple[list[str], float]:
     """Return wrapped, escaped row labels and the height of one row."""
     size = FontProperties(size=rcParams["ytick.labelsize"]).get_size()
-    texts = [wrap_to_width(escape_long_label(name), width, size) for name in names]
-    return texts, text_height(texts, size) + font_scaled(0.07)
+    texts = [
+        wrap_to_width(escape_without_truncating(name), width, size) for name in names
+    ]
+    return texts, text_height(texts, size) + scale_length_to_font(0.07)
 
 
 def _split_to_fit(

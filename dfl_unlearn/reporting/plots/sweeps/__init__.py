@@ -17,7 +17,7 @@ from typing import Any
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.files.atomic import make_folder, write_file
+from dfl_unlearn._core.files.atomic_write import make_folder, write_file
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError, UnknownNameError
 from dfl_unlearn.reporting.plots.formats import FORMATS, Format
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
@@ -27,7 +27,7 @@ from dfl_unlearn.reporting.plots.sweeps.influence_vs_spectral_gap import (
 from dfl_unlearn.reporting.plots.sweeps.metric_curves import axis_lines, heat
 from dfl_unlearn.reporting.plots.sweeps.privacy_utility_curves import privacy_utility
 from dfl_unlearn.reporting.results.figures.sweep_data import UTILITY
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 __all__ = [
     "axis_lines",
@@ -98,7 +98,9 @@ def _plot_lines(
     axis: str | None = None,
     where: Mapping[str, Any] | None = None,
 ) -> None:
-    (along,), fixed = _chosen_axes(view, None if axis is None else [axis], where, 1)
+    (along,), fixed = _axes_to_draw_and_fix(
+        view, None if axis is None else [axis], where, 1
+    )
     axis_lines(
         view, figure, metric or (_utility_metrics(view) or UTILITY)[0], along, fixed
     )
@@ -112,7 +114,7 @@ def _plot_heat(
     axes: Sequence[str] | None = None,
     where: Mapping[str, Any] | None = None,
 ) -> None:
-    (across, up), fixed = _chosen_axes(view, axes, where, 2)
+    (across, up), fixed = _axes_to_draw_and_fix(view, axes, where, 2)
     heat(
         view,
         figure,
@@ -122,7 +124,7 @@ def _plot_heat(
     )
 
 
-def _chosen_axes(
+def _axes_to_draw_and_fix(
     view: SweepView,
     axes: Sequence[str] | None,
     where: Mapping[str, Any] | None,

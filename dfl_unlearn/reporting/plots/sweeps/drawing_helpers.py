@@ -11,7 +11,7 @@ from matplotlib.transforms import ScaledTranslation
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.reporting.plots._style import CURVES, GREY, INK, SHAPES, percent_axis
 from dfl_unlearn.reporting.plots.paper.figure import Rows
-from dfl_unlearn.reporting.plots.paper.text_wrapping import escape_long_label
+from dfl_unlearn.reporting.plots.paper.text_wrapping import escape_without_truncating
 from dfl_unlearn.reporting.results.figures.sweep_data import BASELINES, SweepCurve
 from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS
 
@@ -25,7 +25,7 @@ def colour_and_marker(number: int) -> tuple[str, str]:
     return _PALETTE[number % len(_PALETTE)], SHAPES[number % len(SHAPES)]
 
 
-def draw_curve(
+def draw_curve_with_std(
     axes: Axes, curve: SweepCurve, number: int, shift: float | None = None
 ) -> Line2D:
     """Draw a curve with one standard deviation, and return its legend handle.
@@ -60,7 +60,7 @@ def draw_curve(
             x[at], mean[at], ls="", zorder=3, **status_marker_style(claim, ink, shape)
         )
     key = status_marker_style(min(curve.claims, key=("", *CLAIMS).index), ink, shape)
-    return Line2D([], [], label=escape_long_label(curve.name), **look, **key)
+    return Line2D([], [], label=escape_without_truncating(curve.name), **look, **key)
 
 
 def status_marker_style(claim: str, ink: str, shape: str) -> dict[str, Any]:
@@ -110,5 +110,5 @@ def format_value_axis(axes: Axes, metric: str, unit: str) -> None:
         percent_axis(axes)
     elif unit and unit not in words:
         words = f"{words}, {unit}"
-    axes.set_ylabel(escape_long_label(words))
+    axes.set_ylabel(escape_without_truncating(words))
     axes.grid(axis="y")

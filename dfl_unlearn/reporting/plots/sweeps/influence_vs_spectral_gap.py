@@ -9,27 +9,27 @@ from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.reporting.plots._style import COLUMN, GREY, TWO_COLUMNS, log_axis
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
-    available_width,
     keep_rows,
     legend_below,
     resize,
+    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     colour_and_marker,
     format_value_axis,
 )
-from dfl_unlearn.reporting.results.figures.series import spans_magnitudes
+from dfl_unlearn.reporting.results.figures.series import suits_log_axis
 from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines
 from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
     GapPanel,
     spectral_gap_panels,
 )
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _AXES = {
     "rounds": "rounds until influence arrives",
@@ -57,9 +57,11 @@ def front_against_gap(view: SweepView, figure: Figure) -> None:
             f"effective-spread for at least two topologies, got {networks}; list "
             "these metrics under evaluation.metrics"
         )
-    width, narrow = available_width(figure, TWO_COLUMNS if len(panels) > 1 else COLUMN)
+    width, narrow = width_and_panel_stacking(
+        figure, TWO_COLUMNS if len(panels) > 1 else COLUMN
+    )
     down = len(panels) if narrow else 1
-    resize(figure, width, font_scaled(2.5 if narrow else 2.9) * down)
+    resize(figure, width, scale_length_to_font(2.5 if narrow else 2.9) * down)
     points = [point for panel in panels for point in panel.points]
     families = list(dict.fromkeys(point.family for point in points))
     sizes = sorted({point.peers for point in points})
@@ -77,9 +79,9 @@ def front_against_gap(view: SweepView, figure: Figure) -> None:
             x, y = point.gap, point.value
             look = mark(point.family, point.peers) | {"mec": "white", "mew": 0.6}
             axes.errorbar(x.mean, y.mean, y.spread, x.spread, elinewidth=0.7, **look)
-        if spans_magnitudes([point.gap.mean for point in points]):
+        if suits_log_axis([point.gap.mean for point in points]):
             log_axis(axes, "x", "{:g}".format)
-        if spans_magnitudes([point.value.mean for point in panel.points]):
+        if suits_log_axis([point.value.mean for point in panel.points]):
             log_axis(axes, "y", "{:g}".format)
         axes.set_xlabel("spectral gap (larger mixes faster)")
         format_value_axis(axes, _AXES[panel.unit], "")
@@ -88,7 +90,8 @@ def front_against_gap(view: SweepView, figure: Figure) -> None:
         )
     few = sizes[-1] / 25
     handles = [
-        Line2D([], [], label=escape_long_label(f), **mark(f, few)) for f in families
+        Line2D([], [], label=escape_without_truncating(f), **mark(f, few))
+        for f in families
     ]
     handles += [Line2D([], [], label=f"N = {n}", **mark(None, n)) for n in sizes]
     legend_below(figure, handles)

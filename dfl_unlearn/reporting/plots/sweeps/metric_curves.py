@@ -15,14 +15,14 @@ from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     Rows,
     add_height,
-    available_width,
     keep_rows,
     legend_below,
     resize,
+    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     small_font_size,
     text_height,
     text_width,
@@ -31,18 +31,18 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     curve_rows,
-    draw_curve,
+    draw_curve_with_std,
     format_seed_count,
     format_value_axis,
 )
-from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines, cell_text
+from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines, axis_value_text
 from dfl_unlearn.reporting.results.figures.sweep_metric_curves import (
     AxisCurves,
     AxisScale,
-    axis_curves,
-    heat_grids,
+    heat_map_grids_by_protocol,
+    protocol_curves_along_axis,
 )
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 MOST_LINES = 12
 _MOST_TICKS = 8
@@ -65,21 +65,21 @@ def axis_lines(
         InvalidArgumentError: If the sweep has no such axis.
         MissingInputError: If it has no value of the metric.
     """
-    shown = axis_curves(SweepLines(view), metric, axis, where)
+    shown = protocol_curves_along_axis(SweepLines(view), metric, axis, where)
     lines, scale, world = shown.curves, shown.scale, shown.curves[0].world
     if len(lines) > MOST_LINES:
         raise InvalidArgumentError(
             f"axis: must give at most {MOST_LINES} lines, got {len(lines)}, because "
             "other axes vary too; fix one with where={axis: value}, or draw a heat map"
         )
-    width, narrow = available_width(figure, COLUMN)
-    resize(figure, width, font_scaled(2.4 if narrow else 2.9))
+    width, narrow = width_and_panel_stacking(figure, COLUMN)
+    resize(figure, width, scale_length_to_font(2.4 if narrow else 2.9))
     axes = figure.subplots()
     names, handles = scale.kind == "names", []
     for k, line in enumerate(lines):
         # Categories are not joined by lines, so their markers are offset.
         shift = 0.7 * ((k + 0.5) / len(lines) - 0.5) if names else None
-        handles.append(draw_curve(axes, line, k, shift))
+        handles.append(draw_curve_with_std(axes, line, k, shift))
     if again := shown.retrained:
         look: Any = {"color": INK, "linewidth": 1, "linestyle": (0, (5, 2))}
         if names:
@@ -87,7 +87,9 @@ def axis_lines(
         else:
             axes.plot(again.x, again.y, zorder=1, **look)
         handles.append(Line2D([], [], label=again.name, **look))
-    add_height(figure, _scale_axis(axes, scale, width - font_scaled(1.0)))
+    add_height(
+        figure, _set_up_horizontal_axis(axes, scale, width - scale_length_to_font(1.0))
+    )
     format_value_axis(axes, metric, lines[0].lines[0].unit)
     words = "" if world == "after" else f", {world}"
     axes.set_title(
@@ -127,24 +129,28 @@ def heat(
         MissingInputError: If the sweep has no value of the metric.
     """
     across, up = axes
-    shown = heat_grids(SweepLines(view), metric, axes, where)
+    shown = heat_map_grids_by_protocol(SweepLines(view), metric, axes, where)
     cells = list(shown.grids.values())
-    width, narrow = available_width(figure, COLUMN if len(cells) == 1 else TWO_COLUMNS)
+    width, narrow = width_and_panel_stacking(
+        figure, COLUMN if len(cells) == 1 else TWO_COLUMNS
+    )
     columns = 1 if narrow else min(3, len(cells))
     down = -(-len(cells) // columns)
     names, row = wrapped_row_labels(_tick_labels(shown.up), 0.22 * width)
-    beside = font_scaled(1.3) + max(
-        text_width(name, font_scaled(8.5)) for name in names
+    beside = scale_length_to_font(1.3) + max(
+        text_width(name, scale_length_to_font(8.5)) for name in names
     )
     wide = (width - beside) / columns - 2 * MARGIN
     titles = [
-        wrap_to_width(escape_long_label(name or "network"), wide, small_font_size())
+        wrap_to_width(
+            escape_without_truncating(name or "network"), wide, small_font_size()
+        )
         for name in shown.grids
     ]
     high = (
-        max(font_scaled(1.5), row * len(names))
+        max(scale_length_to_font(1.5), row * len(names))
         + text_height(titles, small_font_size())
-        + font_scaled(0.3)
+        + scale_length_to_font(0.3)
     )
     panels = figure.subplots(down, columns, squeeze=False, sharex=True, sharey=True)
     low, high = float(np.nanmin(cells)), float(np.nanmax(cells))
@@ -161,13 +167,13 @@ def heat(
         panel.set_axis_off()
     for panel in list(panels.flat)[len(cells) - columns : len(cells)]:
         panel.tick_params(labelbottom=True)
-        panel.set_xlabel(escape_long_label(shown.across.name))
+        panel.set_xlabel(escape_without_truncating(shown.across.name))
     for panel in panels[:, 0]:
-        panel.set_ylabel(escape_long_label(shown.up.name))
+        panel.set_ylabel(escape_without_truncating(shown.up.name))
     bar = figure.colorbar(image, ax=panels, shrink=0.9, aspect=20 * down)
     format_value_axis(bar.ax, metric, shown.unit)
     bar.outline.set_visible(False)
-    resize(figure, width, down * high + below + font_scaled(0.5))
+    resize(figure, width, down * high + below + scale_length_to_font(0.5))
     keep_rows(
         figure,
         lambda: (
@@ -209,13 +215,13 @@ def _annotate_cells(
 
 
 def _tick_labels(scale: AxisScale) -> list[str]:
-    return [cell_text(value) or "-" for value in scale.values]
+    return [axis_value_text(value) or "-" for value in scale.values]
 
 
-def _scale_axis(axes: Axes, scale: AxisScale, width: float) -> float:
+def _set_up_horizontal_axis(axes: Axes, scale: AxisScale, width: float) -> float:
     """Set up the horizontal axis and return the height of its category labels."""
     places = [scale.coordinate_of(value) for value in scale.values]
-    axes.set_xlabel(escape_long_label(scale.name))
+    axes.set_xlabel(escape_without_truncating(scale.name))
     if scale.kind == "names":
         axes.set_xlim(-0.5, len(places) - 0.5)
         return _label_categories(axes, scale, width)
@@ -229,7 +235,10 @@ def _scale_axis(axes: Axes, scale: AxisScale, width: float) -> float:
 
 def _label_categories(axes: Axes, scale: AxisScale, width: float) -> float:
     """Label the categories, rotated if necessary, and return the labels' height."""
-    size, texts = font_scaled(8.5), list(map(escape_long_label, _tick_labels(scale)))
+    size, texts = (
+        scale_length_to_font(8.5),
+        list(map(escape_without_truncating, _tick_labels(scale))),
+    )
     slot = width / len(texts) - 0.03
     words = (word for text in texts for word in text.replace("-", "- ").split())
     if all(text_width(word, size) <= slot for word in words):
@@ -237,7 +246,7 @@ def _label_categories(axes: Axes, scale: AxisScale, width: float) -> float:
         axes.set_xticks(range(len(texts)), texts)
         return text_height(texts, size)
     broken = (
-        [wrap_to_width(t, font_scaled(most), size) for t in texts]
+        [wrap_to_width(t, scale_length_to_font(most), size) for t in texts]
         for most in (1, 1.6, 2.2)
     )
     texts = next((some for some in broken if text_height(some, size) <= slot), texts)

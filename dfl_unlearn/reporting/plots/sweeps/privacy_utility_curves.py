@@ -10,20 +10,20 @@ from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS, log_axis
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
     add_title,
-    available_width,
     keep_rows,
     legend_below,
     resize,
+    width_and_panel_stacking,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
-    escape_long_label,
-    font_scaled,
+    escape_without_truncating,
+    scale_length_to_font,
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     colour_and_marker,
     curve_rows,
-    draw_curve,
+    draw_curve_with_std,
     format_seed_count,
     format_value_axis,
     status_marker_style,
@@ -37,10 +37,10 @@ from dfl_unlearn.reporting.results.figures.sweep_data import (
 )
 from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
     PrivacyPanel,
-    plottable_panels,
-    privacy_panels,
+    panels_with_epsilon,
+    utility_vs_epsilon_panels,
 )
-from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _DASHES = ((5, 2), (6, 2, 1, 2), (2.5, 1.5), (10, 2))  # for retrained models
 
@@ -57,13 +57,13 @@ def privacy_utility(view: SweepView, figure: Figure) -> None:
     Raises:
         MissingInputError: If no setting of the sweep has two values of epsilon.
     """
-    measured = privacy_panels(SweepLines(view))
+    measured = utility_vs_epsilon_panels(SweepLines(view))
     if not measured:
         raise MissingInputError(
             f"sweep: needs one of the metrics {' and '.join(UTILITY)}, got no value "
             "from a complete case; run the sweep, or add one of these metrics"
         )
-    panels = plottable_panels(measured)
+    panels = panels_with_epsilon(measured)
     if not panels:
         raise MissingInputError(
             "privacy-utility: needs outcomes with at least two values of epsilon, got "
@@ -75,26 +75,26 @@ def privacy_utility(view: SweepView, figure: Figure) -> None:
     retrained = [
         *dict.fromkeys(s.name for p in panels for s in p.reference_lines("reference"))
     ]
-    width, narrow = available_width(figure, TWO_COLUMNS)
+    width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
     columns = 1 if narrow else min(len(panels), 2)
     down, keys, axes = -(-len(panels) // columns), {}, None
     for k, panel in enumerate(panels):
         axes = figure.add_subplot(down, columns, k + 1, sharey=axes)
         for curve in panel.curves:
-            draw = draw_curve if curve.x else _draw_no_epsilon_lines
+            draw = draw_curve_with_std if curve.x else _draw_no_epsilon_lines
             key = draw(axes, curve, protocols.index(curve.name))
             key.set_label(_legend_name(curve))
             keys[f"{curve.name} {key.get_label()}"] = key
         for series in panel.reference_lines("reference"):
             (key,) = axes.plot(series.x, series.y, color=INK, linewidth=1, zorder=1)
             key.set_dashes(_DASHES[retrained.index(series.name) % len(_DASHES)])
-            key.set_label(escape_long_label(series.name))
+            key.set_label(escape_without_truncating(series.name))
             keys[series.name] = key
         for series in panel.reference_lines("before"):
             (keys["before"],) = axes.plot(series.x, series.y, label="before")
             keys["before"].set(color=GREY, linewidth=0.6, zorder=0.9)
         _label_axes(axes, panel)
-    resize(figure, width, font_scaled(2.4) * down)
+    resize(figure, width, scale_length_to_font(2.4) * down)
     score = panels[0].metric.replace("-", " ").capitalize()
     add_title(figure, f"{score} against epsilon ({format_seed_count(curves)})")
     legend_below(figure, list(keys.values()))
@@ -109,7 +109,7 @@ def _frame_rows(panel: PrivacyPanel) -> Rows:
 
 
 def _legend_name(curve: SweepCurve) -> str:
-    name, status = escape_long_label(curve.name), curve.claims[0]
+    name, status = escape_without_truncating(curve.name), curve.claims[0]
     if status in ("exact", "certified"):  # no caption explains the markers here
         return f"{name} ({status})"
     return label_with_status(
@@ -141,5 +141,7 @@ def _label_axes(axes: Axes, panel: PrivacyPanel) -> None:
         axes.xaxis.set_minor_locator(NullLocator())
     axes.set_xlabel("epsilon of the certificate")
     format_value_axis(axes, panel.metric, panel.unit)
-    setting = "\n".join(escape_long_label(part) for part in panel.name.split(", "))
+    setting = "\n".join(
+        escape_without_truncating(part) for part in panel.name.split(", ")
+    )
     axes.set_title(setting, fontsize=small_font_size(), fontweight="normal")

@@ -10,12 +10,12 @@ from dfl_unlearn.reporting.results.figures.series import (
     Floats,
     Integers,
     Series,
-    hop_means,
+    means_by_hop_distance,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
-from dfl_unlearn.tracing.light_cone import one_hop_a_round
+from dfl_unlearn.tracing.light_cone import at_most_one_hop_per_round
 
 _MOST_CURVES = 12
 _FRONTS = {0.1: -0.08, 0.5: 0.08}  # threshold relative to 1/N -> x offset
@@ -76,7 +76,9 @@ def log_spaced_trace_rows(trace: InfluenceTrace, most: int) -> Integers:
     return np.unique(np.geomspace(1, count, most).round().astype(np.int64)) - 1
 
 
-def share_rows(view: InfluenceView, rows: Iterable[int]) -> Iterator[dict[str, Any]]:
+def influence_fraction_rows(
+    view: InfluenceView, rows: Iterable[int]
+) -> Iterator[dict[str, Any]]:
     """Yield every peer's fraction of the influence in the given trace rows."""
     trace = view.influence()
     shares = trace.shares()
@@ -91,10 +93,12 @@ def share_rows(view: InfluenceView, rows: Iterable[int]) -> Iterator[dict[str, A
             }
 
 
-def hop_shares(trace: InfluenceTrace) -> tuple[Series, ...]:
+def mean_influence_by_hop(trace: InfluenceTrace) -> tuple[Series, ...]:
     """Return the mean fraction per peer by round, one curve per hop distance."""
     lowest = influence_scale_floor(len(trace.hops)) / 10
-    return hop_means(trace.rounds, trace.shares(), trace.hops, _MOST_CURVES, lowest)
+    return means_by_hop_distance(
+        trace.rounds, trace.shares(), trace.hops, _MOST_CURVES, lowest
+    )
 
 
 def influence_by_peer_and_round(trace: InfluenceTrace, most_rounds: int) -> ShareMap:
@@ -125,6 +129,6 @@ def arrival_rounds(
     latest = max(front.y.max(initial=cone.y[-1]) for _, front in fronts)
     return ArrivalRounds(
         fronts=tuple(fronts),
-        cone=cone if one_hop_a_round(view.run.config) else None,
+        cone=cone if at_most_one_hop_per_round(view.run.config) else None,
         log_range=(0.8, 1.6 * latest),
     )

@@ -7,10 +7,10 @@ import numpy as np
 from dfl_unlearn.reporting.results.figures.series import (
     PeerRange,
     certificate_status,
-    peer_range,
-    peer_values,
+    metric_per_peer,
+    value_range_over_peers,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,16 +43,16 @@ def retraining_gaps(view: ResultsView, rows: str) -> RetrainingGaps:
     """Return the gaps in the run's metric on the ``test`` or the ``forget`` set."""
     metric, percent = f"{rows}-{view.run.score}", view.run.score == "accuracy"
     scale = 100.0 if percent else 1.0
-    references = [scale * peer_values(t, metric, "reference") for t in view.tables]
+    references = [scale * metric_per_peer(t, metric, "reference") for t in view.tables]
     compared = any(reference.size for reference in references)
     gaps, scores = [], []
     for k, reference in enumerate(references):
-        values = scale * peer_values(view.tables[k], metric, "after")
+        values = scale * metric_per_peer(view.tables[k], metric, "after")
         scores.append(float(values.mean()) if values.size else np.nan)
         if compared:
             values = values - reference if values.size == reference.size else values[:0]
         claim = certificate_status(view.certificates[k])
-        gaps.append(peer_range(view.labels[k], claim, values))
+        gaps.append(value_range_over_peers(view.labels[k], claim, values))
     return RetrainingGaps(
         metric=metric,
         percent=percent,

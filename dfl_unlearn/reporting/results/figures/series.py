@@ -51,14 +51,14 @@ def series_rows(
             yield {**same, "series": curve.name, x: at, y: value}
 
 
-def peer_range(name: str, claim: str, values: Floats) -> PeerRange:
+def value_range_over_peers(name: str, claim: str, values: Floats) -> PeerRange:
     """Return the range of values of shape ``(N,)``; NaN if there are none."""
     if not values.size:
         return PeerRange(name, claim, np.nan, np.nan, np.nan)
     return PeerRange(name, claim, float(values.mean()), values.min(), values.max())
 
 
-def peer_values(table: ResultsTable, metric: str, world: str) -> Floats:
+def metric_per_peer(table: ResultsTable, metric: str, world: str) -> Floats:
     """Return a metric at the peers, shape ``(N,)``; empty if one is not finite."""
     rows = table.filter(metric=metric, world=world).rows
     values = np.array([r["value"] for r in rows if r["peer"] >= 0], dtype=np.float64)
@@ -80,7 +80,7 @@ def evenly_spaced_indices(count: int, most: int) -> Integers:
     return np.unique(np.linspace(0, count - 1, min(count, most)).astype(np.int64))
 
 
-def hop_means(
+def means_by_hop_distance(
     rounds: Integers, values: Floats, hops: Integers, most: int, above: float = -np.inf
 ) -> tuple[Series, ...]:
     """Average ``(T', N)`` values by hop distance; means up to ``above`` become NaN."""
@@ -92,7 +92,7 @@ def hop_means(
     return tuple(curves)
 
 
-def spans_magnitudes(values: ArrayLike) -> bool:
+def suits_log_axis(values: ArrayLike) -> bool:
     """Return whether values are positive and spread enough for a logarithmic axis."""
     array = np.asarray(values)
     return bool(array.size and 0 < 20 * array.min() <= array.max())

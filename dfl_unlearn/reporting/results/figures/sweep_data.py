@@ -17,8 +17,8 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, World
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figures.sweep_labels import axis_display_names
-from dfl_unlearn.reporting.results.sweep import Attempt, Case, SweepView
 from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS, NO_CLAIM
+from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -184,7 +184,7 @@ class SweepLines:
         place = self.points_by_case[case.name]
         if self.axes[:1] == ("sweep",):
             place = (case.sweep, *place[1:])
-        return [cell_text(value) for value in place]
+        return [axis_value_text(value) for value in place]
 
     @cached_property
     def places(self) -> tuple[Place, ...]:
@@ -309,7 +309,9 @@ _NOTHING = CombinedGuarantee(
 )
 
 
-def avoid_band_overlap(curves: Sequence[SweepCurve]) -> tuple[SweepCurve, ...]:
+def use_whiskers_if_bands_overlap(
+    curves: Sequence[SweepCurve],
+) -> tuple[SweepCurve, ...]:
     """Switch a panel's curves to whiskers if any two error bands could overlap."""
     spans = sorted(
         (
@@ -340,13 +342,13 @@ def label_with_status(protocol: str, status: str, nominal: bool = False) -> str:
 def format_axis_values(names: Iterable[str], values: Iterable[object]) -> str:
     """Format ``axis = value`` pairs, skipping axes that a joined sweep lacks."""
     return ", ".join(
-        f"{name} = {cell_text(value)}"
+        f"{name} = {axis_value_text(value)}"
         for name, value in zip(names, values, strict=True)
         if value != ""
     )
 
 
-def cell_text(value: object) -> str:
+def axis_value_text(value: object) -> str:
     """Return an axis value as text."""
     if isinstance(value, bool):
         return str(value).lower()

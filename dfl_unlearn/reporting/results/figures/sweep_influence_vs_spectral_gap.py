@@ -46,9 +46,9 @@ def spectral_gap_panels(sweep: SweepLines) -> tuple[GapPanel, ...]:
 
     Sweep points that share a topology count once.
     """
-    measured = {metric: _values_by_point(sweep, metric) for metric in _UNITS}
+    measured = {metric: _first_protocol_values(sweep, metric) for metric in _UNITS}
     networks: dict[object, dict[str, NetworkPoint]] = {}
-    for place, gap in _values_by_point(sweep, "spectral-gap").items():
+    for place, gap in _first_protocol_values(sweep, "spectral-gap").items():
         points = {
             metric: NetworkPoint(*sweep.networks[place], gap, values[place])
             for metric, values in measured.items()
@@ -63,7 +63,9 @@ def spectral_gap_panels(sweep: SweepLines) -> tuple[GapPanel, ...]:
     )
 
 
-def _values_by_point(sweep: SweepLines, metric: str) -> dict[Place, SeedStatistics]:
+def _first_protocol_values(
+    sweep: SweepLines, metric: str
+) -> dict[Place, SeedStatistics]:
     """Return the first protocol's values; all protocols of a case share a topology."""
     values: dict[Place, SeedStatistics] = {}
     for line in sweep.lines_for_metric(metric):

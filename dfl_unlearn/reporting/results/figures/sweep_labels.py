@@ -36,7 +36,9 @@ def axis_display_names(
     )
 
 
-def protocols_at(place: int, plans: Sequence[Mapping[str, Any]]) -> list[str]:
+def protocols_at_plan_index(
+    place: int, plans: Sequence[Mapping[str, Any]]
+) -> list[str]:
     """Return the protocols at an index of ``unlearning`` in any of the plans."""
     lists = (plan.get("base", {}).get("unlearning", ()) for plan in plans)
     return sorted({str(each[place].get("use")) for each in lists if place < len(each)})
@@ -64,7 +66,7 @@ def _setting_and_owner(
     named = [key.replace("_", " ") for key in keys if not key.isdecimal()] or keys
     if keys[0] == "unlearning" and keys[1:] and keys[1].isdecimal():
         place = f"protocol {int(keys[1]) + 1}"
-        owner = " or ".join(protocols_at(int(keys[1]), plans)) or place
+        owner = " or ".join(protocols_at_plan_index(int(keys[1]), plans)) or place
         return (named[-1], owner) if named[1:] else (place, "")
     owner = f"the {_WORDS.get(named[0], named[0])}" if named[1:] else ""
     return _WORDS.get(field, named[-1]), owner

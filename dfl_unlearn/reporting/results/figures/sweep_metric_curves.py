@@ -15,8 +15,8 @@ from dfl_unlearn.reporting.results.figures.sweep_data import (
     SummaryLine,
     SweepCurve,
     SweepLines,
-    avoid_band_overlap,
-    cell_text,
+    axis_value_text,
+    use_whiskers_if_bands_overlap,
 )
 
 Where = Mapping[str, Any] | None
@@ -56,7 +56,7 @@ class HeatGrids:
     grids: Mapping[str, Floats]
 
 
-def choose_scale(values: Iterable[Any], name: str = "") -> AxisScale:
+def choose_axis_scale(values: Iterable[Any], name: str = "") -> AxisScale:
     """Choose a scale: logarithmic if ratios are more even than differences."""
     distinct = tuple(dict.fromkeys(values))
     if any(isinstance(v, bool) or not isinstance(v, int | float) for v in distinct):
@@ -67,9 +67,11 @@ def choose_scale(values: Iterable[Any], name: str = "") -> AxisScale:
     return AxisScale(tuple(sorted(distinct)), "log" if log else "linear", name)
 
 
-def axis_curves(sweep: SweepLines, metric: str, axis: str, where: Where) -> AxisCurves:
+def protocol_curves_along_axis(
+    sweep: SweepLines, metric: str, axis: str, where: Where
+) -> AxisCurves:
     """Return a curve per protocol, split by the axes that distinguish its points."""
-    world, lines = _select_lines(sweep, metric, [axis], where)
+    world, lines = _select_world_and_lines(sweep, metric, [axis], where)
     lines = [line for line in lines if world in line.worlds]
     scale = _axis_scale(sweep, lines, axis)
 
@@ -93,14 +95,14 @@ def axis_curves(sweep: SweepLines, metric: str, axis: str, where: Where) -> Axis
     retrained = (
         Series("retrained", *np.array(sorted(means.items())).T) if means else None
     )
-    return AxisCurves(scale, avoid_band_overlap(curves), retrained)
+    return AxisCurves(scale, use_whiskers_if_bands_overlap(curves), retrained)
 
 
-def heat_grids(
+def heat_map_grids_by_protocol(
     sweep: SweepLines, metric: str, axes: tuple[str, str], where: Where
 ) -> HeatGrids:
     """Return a grid per protocol; it never averages over another axis."""
-    world, lines = _select_lines(sweep, metric, axes, where)
+    world, lines = _select_world_and_lines(sweep, metric, axes, where)
     across, up = (_axis_scale(sweep, lines, axis) for axis in axes)
     grids = {}
     for name, part in _split_into_curves(sweep, lines, world, [], ("sweep", "request")):
@@ -121,7 +123,9 @@ def heat_grids(
 def _axis_scale(
     sweep: SweepLines, lines: Iterable[SummaryLine], axis: str
 ) -> AxisScale:
-    return choose_scale((line.setting[axis] for line in lines), sweep.axis_name(axis))
+    return choose_axis_scale(
+        (line.setting[axis] for line in lines), sweep.axis_name(axis)
+    )
 
 
 def _unevenness(numbers: Floats) -> float:
@@ -129,7 +133,7 @@ def _unevenness(numbers: Floats) -> float:
     return float(steps.std() / steps.mean())
 
 
-def _select_lines(
+def _select_world_and_lines(
     sweep: SweepLines, metric: str, axes: Sequence[str], where: Where
 ) -> tuple[World, list[SummaryLine]]:
     """Return which model's values (``world``) to show, and the metric's lines."""
@@ -183,7 +187,9 @@ def _split_into_curves(
                 by.append(axis)
         for values, part in _group_by(own, by).items():
             words = [
-                v if isinstance(v, str) else f"{sweep.axis_name(axis)}={cell_text(v)}"
+                v
+                if isinstance(v, str)
+                else f"{sweep.axis_name(axis)}={axis_value_text(v)}"
                 for axis, v in zip(by, values, strict=True)
             ]
             yield " ".join([*protocol, *words]).strip(), part

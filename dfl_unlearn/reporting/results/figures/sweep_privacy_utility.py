@@ -20,10 +20,10 @@ from dfl_unlearn.reporting.results.figures.sweep_data import (
     SummaryLine,
     SweepCurve,
     SweepLines,
-    avoid_band_overlap,
     format_axis_values,
+    use_whiskers_if_bands_overlap,
 )
-from dfl_unlearn.reporting.results.figures.sweep_labels import protocols_at
+from dfl_unlearn.reporting.results.figures.sweep_labels import protocols_at_plan_index
 
 MOST_PANELS = 60
 """With more settings than this, all points are shown in a single panel."""
@@ -96,13 +96,13 @@ class PrivacyPanel:
         return paths
 
 
-def plottable_panels(panels: Sequence[PrivacyPanel]) -> list[PrivacyPanel]:
+def panels_with_epsilon(panels: Sequence[PrivacyPanel]) -> list[PrivacyPanel]:
     """Return the panels with an epsilon; [] unless one has at least two."""
     shown = [panel for panel in panels if panel.epsilons]
     return shown if any(len(panel.epsilons) > 1 for panel in shown) else []
 
 
-def privacy_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
+def utility_vs_epsilon_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
     """Return test accuracy, or the error of a regression, against epsilon."""
     measured = next(filter(None, map(sweep.lines_for_metric, UTILITY)), ())
     series: dict[tuple[str, str], list[SummaryLine]] = {}
@@ -137,7 +137,7 @@ def privacy_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
         curves = []
         for (protocol, request), lines in series.items():
             name = f"{protocol} {request}" if several else protocol
-            curves += _curves(
+            curves += _distinct_protocol_curves(
                 name, _lines_for_setting(lines, chosen, setting, settings)
             )
         name = format_axis_values((sweep.axis_names[axis] for axis in chosen), setting)
@@ -147,7 +147,7 @@ def privacy_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
                     name=name,
                     metric=metric,
                     unit=unit,
-                    curves=avoid_band_overlap(curves),
+                    curves=use_whiskers_if_bands_overlap(curves),
                 )
             )
     return tuple(panels)
@@ -159,7 +159,7 @@ def _axes_affecting_accuracy(
     """Return the axes that change a protocol's accuracy at a fixed epsilon."""
     found = set()
     for axis, name in enumerate(sweep.axes):
-        if _belongs_to_other_protocols(sweep, name, protocol):
+        if _varies_only_other_protocols(sweep, name, protocol):
             continue
         results: dict[tuple[Any, ...], set[Any]] = {}
         for line in lines:
@@ -173,14 +173,14 @@ def _axes_affecting_accuracy(
     return found
 
 
-def _belongs_to_other_protocols(sweep: SweepLines, axis: str, protocol: str) -> bool:
+def _varies_only_other_protocols(sweep: SweepLines, axis: str, protocol: str) -> bool:
     """Return whether an axis varies only the settings of other protocols."""
     fields = [field.strip().split(".") for field in axis.split(",")]
     names: set[str] = set()
     for keys in fields:
         if len(keys) < 3 or keys[0] != "unlearning" or not keys[1].isdecimal():
             return False
-        names.update(protocols_at(int(keys[1]), sweep.view.plans))
+        names.update(protocols_at_plan_index(int(keys[1]), sweep.view.plans))
     return bool(names) and not any(
         protocol == name or protocol.startswith((f"{name} ", f"{name}."))
         for name in names
@@ -206,7 +206,9 @@ def _lines_for_setting(
     return mine
 
 
-def _curves(name: str, lines: Sequence[SummaryLine]) -> list[SweepCurve]:
+def _distinct_protocol_curves(
+    name: str, lines: Sequence[SummaryLine]
+) -> list[SweepCurve]:
     """Return a protocol's curves, without duplicate results."""
     parts: dict[object, dict[object, SummaryLine]] = {}
     for line in sorted(lines, key=_epsilon):

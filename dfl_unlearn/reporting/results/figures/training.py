@@ -7,17 +7,17 @@ import numpy as np
 
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.rounds.evaluation_history import History
-from dfl_unlearn.engine.run import TrainedRun, describe_scoring
+from dfl_unlearn.engine.run import TrainedRun, describe_scored_test_samples
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.results.figures.series import (
     PeerRange,
     Series,
     certificate_status,
-    peer_range,
-    peer_values,
-    spans_magnitudes,
+    metric_per_peer,
+    suits_log_axis,
+    value_range_over_peers,
 )
-from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +50,7 @@ class ConsensusCurve:
     log_range: tuple[float, float] | None
 
 
-def score_curves(view: ResultsView) -> ScoreCurves:
+def score_curves_on_test_set(view: ResultsView) -> ScoreCurves:
     """Return the test score of a run and its outcomes; higher is better."""
     history = _require_history(view.run, "accuracy")
     rounds, values = history.rounds, history.accuracy
@@ -61,11 +61,11 @@ def score_curves(view: ResultsView) -> ScoreCurves:
         worst=Series("worst peer", rounds, values.min(axis=1)),
         best=Series("best peer", rounds, values.max(axis=1)),
         final=_final_scores(view, history) if view.outcomes else (),
-        sampled=describe_scoring(view.run),
+        sampled=describe_scored_test_samples(view.run),
     )
 
 
-def consensus_curve(view: ResultsView) -> ConsensusCurve:
+def consensus_distance_curve(view: ResultsView) -> ConsensusCurve:
     """Return the consensus distance during training and after each protocol."""
     history = _require_history(view.run, "consensus")
     distances = tuple(
@@ -74,7 +74,7 @@ def consensus_curve(view: ResultsView) -> ConsensusCurve:
     values = np.append(distances, history.consensus)
     positive = values[np.isfinite(values) & (values > 0)]
     log_range = None
-    if spans_magnitudes(positive):
+    if suits_log_axis(positive):
         log_range = (positive.min() / 1.6, positive.max() * 1.6)
         values[values == 0] = np.nan
     after = []
@@ -141,17 +141,17 @@ def _final_scores(view: ResultsView, history: History) -> tuple[PeerRange, ...]:
     """Return the scores before, after each protocol, and retrained per request."""
     metric = f"test-{view.run.score}"
     sign = 1.0 if view.run.score == "accuracy" else -1.0
-    ranges = [peer_range("before", "", history.accuracy[-1])]
+    ranges = [value_range_over_peers("before", "", history.accuracy[-1])]
     retrained: dict[str, PeerRange] = {}
     for k, outcome in enumerate(view.outcomes):
         if view.tables[k].filter(metric=metric, world="after").rows:
-            values = sign * peer_values(view.tables[k], metric, "after")
+            values = sign * metric_per_peer(view.tables[k], metric, "after")
             claim = certificate_status(outcome.certificate)
-            ranges.append(peer_range(view.labels[k], claim, values))
+            ranges.append(value_range_over_peers(view.labels[k], claim, values))
         if outcome.reference is not None and outcome.reference.history:
             name = f"retrained {view.asked[k]}".rstrip()
             last = outcome.reference.history.accuracy[-1]
-            retrained.setdefault(name, peer_range(name, "", last))
+            retrained.setdefault(name, value_range_over_peers(name, "", last))
     if all(outcome.protocol_name != "retrain" for outcome in view.outcomes):
         ranges += retrained.values()
     return tuple(ranges)

@@ -32,7 +32,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import LossConstants
 from dfl_unlearn.unlearning.methods.rewind.restart_state import RewindCheckpoint
-from dfl_unlearn.unlearning.methods.rewind.rounding import training_rounding_bound
+from dfl_unlearn.unlearning.methods.rewind.rounding_error import training_rounding_bound
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalTask,
     exact_certificate,
@@ -40,7 +40,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
 )
 
 
-def trajectory_conditions(
+def trajectory_bound_conditions(
     history: LocalHistory, start: RewindCheckpoint
 ) -> list[Assumption]:
     """Return the trajectory bound's conditions on training and the checkpoint."""
@@ -133,7 +133,7 @@ def calibrate_guarantee(
     regime = constants.regime(method, rate)
     assumptions = [
         *constants.assumptions(regime),
-        *trajectory_conditions(history, start),
+        *trajectory_bound_conditions(history, start),
         *task.conditions,
     ]
     smooth, slope = constants.smoothness, constants.gradient_bound
@@ -173,7 +173,7 @@ def calibrate_guarantee(
     rounding = training_rounding_bound(
         model=task.model,
         dtype=task.params.dtype,
-        start_norm=_start_norm(history, start),
+        start_norm=_initial_params_norm(history, start),
         steps=history.steps,
         learning_rate=rate,
         smoothness=_value(smooth),
@@ -198,7 +198,7 @@ def calibrate_guarantee(
     )
 
 
-def _start_norm(history: LocalHistory, start: RewindCheckpoint) -> float:
+def _initial_params_norm(history: LocalHistory, start: RewindCheckpoint) -> float:
     """Return the norm of the initial parameters, or of the earliest checkpoint."""
     if history.start_norm is not None:
         return history.start_norm
@@ -285,7 +285,7 @@ def build_certificate(
         accountant="exact_gaussian" if known else "none",
         assumptions=claim.assumptions,
         observers=("public",),
-        exposure=_exposure(start),
+        exposure=_rewind_exposure_lines(start),
         notes=(
             "the reference is retraining on the retain set from the same initial "
             "parameters, for the same number of steps and with the same noise",
@@ -296,7 +296,7 @@ def build_certificate(
     )
 
 
-def repeated_training_certificate(
+def retraining_certificate(
     method: R2dHyperparameters, task: LocalTask[TensorBatch], start: RewindCheckpoint
 ) -> Certificate:
     """Return the certificate of training that was repeated from scratch."""
@@ -304,7 +304,7 @@ def repeated_training_certificate(
     assert history is not None
     broken = [
         each
-        for each in trajectory_conditions(history, start)
+        for each in trajectory_bound_conditions(history, start)
         if each.name in _NOT_REPEATED
     ]
     return exact_certificate(
@@ -324,7 +324,7 @@ def repeated_training_certificate(
 _NOT_REPEATED = ("trajectory", "training noise")
 
 
-def _exposure(start: RewindCheckpoint) -> tuple[str, ...]:
+def _rewind_exposure_lines(start: RewindCheckpoint) -> tuple[str, ...]:
     """Return the ``exposure`` lines that are specific to rewinding."""
     kept = (
         f"the checkpoint after {start.step} training steps depends on the forget set "

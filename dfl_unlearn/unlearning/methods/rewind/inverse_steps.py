@@ -29,7 +29,7 @@ from dfl_unlearn.errors import (
     ReconstructionError,
     SolverNotConvergedError,
 )
-from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.smoothness import largest_eigenvalue
 from dfl_unlearn.rng import RngTree
@@ -85,7 +85,7 @@ class ReconstructedState:
     curvature: float
 
 
-def undo_step(
+def invert_gradient_step(
     objective: Objective, after: Tensor, learning_rate: float, *, decay: float = 0.0
 ) -> InvertedStep:
     """Return the state before the gradient step that led to ``after``, ``(P,)``."""
@@ -113,7 +113,7 @@ def undo_step(
     return InvertedStep(params=state, residual=best, gradients=equation.gradients)
 
 
-def rewind(
+def invert_last_steps(
     objective_of: Callable[[int], Objective],
     params: Tensor,
     rates: NDArray[np.float64],
@@ -143,7 +143,7 @@ def rewind(
         step = len(rates) - 1 - back
         rate, objective = float(rates[step]), objective_of(step)
         if back % check_every == 0:
-            curvature = _estimate_curvature(objective, state, decay, rng)
+            curvature = _estimate_hessian_norm(objective, state, decay, rng)
             count(2 * objective.rows * _ITERATIONS)
         known = curvature if smoothness is None else max(smoothness, curvature)
         exceeded = exceeded or (
@@ -152,7 +152,7 @@ def rewind(
         _check_step_invertible(
             rate, known, step, estimated=smoothness is None or exceeded
         )
-        undone = undo_step(objective, state, rate, decay=decay)
+        undone = invert_gradient_step(objective, state, rate, decay=decay)
         off = undone.residual + rounding * float(state.norm())
         error = (error + off) / (1 - rate * known)
         amplification /= 1 - rate * curvature
@@ -179,7 +179,7 @@ def _exceeds_smoothness(curvature: float, smoothness: float) -> bool:
 _ITERATIONS = 20
 
 
-def _estimate_curvature(
+def _estimate_hessian_norm(
     objective: Objective, state: Tensor, decay: float, rng: RngTree
 ) -> float:
     """Estimate the magnitude of the Hessian's largest eigenvalue."""

@@ -60,7 +60,7 @@ from dfl_unlearn.unlearning.methods.rewind.certificate import (
     build_certificate,
     calibrate_guarantee,
     release_noised_params,
-    repeated_training_certificate,
+    retraining_certificate,
 )
 from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import gather_constants
@@ -76,7 +76,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.single_model.training import repeat_training
+from dfl_unlearn.unlearning.single_model.train_from_scratch import repeat_training
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 _UNKNOWN = (
@@ -204,7 +204,7 @@ class R2d(R2dHyperparameters):
         if not done:
             notes.append(_budget_stop_note(work.steps, start.step, history))
         elif exact:
-            certificate = repeated_training_certificate(self, task, start)
+            certificate = retraining_certificate(self, task, start)
         elif claim is not None:
             info["regime"] = claim.regime
             if claim.epsilon is None:

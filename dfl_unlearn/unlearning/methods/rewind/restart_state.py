@@ -28,7 +28,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
-from dfl_unlearn.unlearning.methods.rewind.inverse_steps import rewind
+from dfl_unlearn.unlearning.methods.rewind.inverse_steps import invert_last_steps
 from dfl_unlearn.unlearning.single_model.interface import LocalTask
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
@@ -158,7 +158,7 @@ def _reconstruct_checkpoint(
     """Reconstruct the state before the last steps; None if out of budget."""
     history = task.history
     assert history is not None
-    _check_undoable(task, history)
+    _check_steps_invertible(task, history)
     smooth, curvature = method.smoothness, "assumed"
     if smooth is None and history.smoothness is not None:
         smooth = float(history.smoothness.value)
@@ -172,8 +172,8 @@ def _reconstruct_checkpoint(
 
     failure = ""
     try:
-        found = rewind(
-            _objectives(task, history),
+        found = invert_last_steps(
+            _objective_by_step(task, history),
             task.params,
             history.rates,
             steps=history.steps - wanted,
@@ -249,7 +249,9 @@ def _reconstruction_assumption(step: int, cap: float, curvature: str) -> Assumpt
     )
 
 
-def _check_undoable(task: LocalTask[TensorBatch], history: LocalHistory) -> None:
+def _check_steps_invertible(
+    task: LocalTask[TensorBatch], history: LocalHistory
+) -> None:
     """Reject training whose steps cannot be inverted."""
     reasons = {
         "momentum": history.momentum > 0,
@@ -273,7 +275,7 @@ def _check_undoable(task: LocalTask[TensorBatch], history: LocalHistory) -> None
         )
 
 
-def _objectives(
+def _objective_by_step(
     task: LocalTask[TensorBatch], history: LocalHistory
 ) -> Callable[[int], Objective]:
     """Return a function from each training step to its objective."""

@@ -45,7 +45,7 @@ def squared_gradients_bound(
     _check_bound_arguments(
         rewind_steps, steps, learning_rate, smoothness, gradient_bound
     )
-    _check_rate(learning_rate, smoothness, forget, samples)
+    _check_learning_rate(learning_rate, smoothness, forget, samples)
     kept, square = samples - forget, gradient_bound**2
     push = 2 * square * forget / kept
     push += 2 * smoothness * learning_rate * square * forget**2 / (samples * kept)
@@ -53,7 +53,7 @@ def squared_gradients_bound(
     return whole + (steps - rewind_steps) * push
 
 
-def expected_loss_bound(
+def expected_excess_loss_bound(
     *,
     rewind_steps: int,
     steps: int,
@@ -77,7 +77,7 @@ def expected_loss_bound(
     _check_bound_arguments(
         rewind_steps, steps, learning_rate, smoothness, gradient_bound
     )
-    _check_rate(learning_rate, smoothness, forget, samples)
+    _check_learning_rate(learning_rate, smoothness, forget, samples)
     wrong = InvalidHyperparameterError
     validate.number(error=wrong, above=0, at_most=smoothness, curvature=curvature)
     validate.number(error=wrong, at_least=0, start_gap=start_gap, noise_std=noise_std)
@@ -107,7 +107,9 @@ def _check_bound_arguments(
     )
 
 
-def _check_rate(rate: float, smoothness: float, forget: int, samples: int) -> None:
+def _check_learning_rate(
+    rate: float, smoothness: float, forget: int, samples: int
+) -> None:
     """Reject a learning rate that is too large for the bounds."""
     wrong = InvalidHyperparameterError
     validate.integer(error=wrong, at_least=1, samples=samples)

@@ -18,7 +18,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.rounds.gossip import as_csr, average
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnsupportedRequestError
@@ -27,14 +27,16 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome
 from dfl_unlearn.unlearning.protocols.at_peer.certificate import certificate_in_network
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
-from dfl_unlearn.unlearning.requests.dilution import (
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_trainer_resumable,
+)
+from dfl_unlearn.unlearning.requests.correction_dilution import (
     carry_round,
     check_plain_mixing_averages,
     forgotten_rows,
     gossip_once,
     mean_losses,
 )
-from dfl_unlearn.unlearning.requests.dissemination import check_resumable
 from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -134,7 +136,7 @@ class RequesterVariant:
     def check_training(self, config: SimulationConfig) -> None:
         """Reject further training rounds if the trainer cannot resume."""
         if self.protocol.gossip_rounds and self.protocol.gossip_after == "train":
-            check_resumable(config, "gossip_after='train'")
+            check_trainer_resumable(config, "gossip_after='train'")
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Raise if an owner lacks something that the method needs."""

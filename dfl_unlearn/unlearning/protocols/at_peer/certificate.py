@@ -8,8 +8,8 @@ from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    exposure_of,
-    observers_of,
+    pre_request_exposure,
+    release_recipients,
 )
 
 GOSSIP = "trajectory was gossip, not local gradient descent"
@@ -63,8 +63,8 @@ def certificate_in_network(
         noise_std=claim.noise_std,
         accountant=claim.accountant,
         assumptions=(*claim.assumptions, *violated),
-        observers=observers_of(run, request),
-        exposure=(*claim.exposure, *exposure_of(run, request), *told),
+        observers=release_recipients(run, request),
+        exposure=(*claim.exposure, *pre_request_exposure(run, request), *told),
         covers=claim.covers,
         notes=claim.notes,
         adaptive=request.adaptive,

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Literal, get_args
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.engine.messages.transport import Dissemination
@@ -94,9 +94,9 @@ class AtPeerFields(UnlearningProtocol):
             validate.number(
                 at_least=0, below=1, error=wrong, **{name: getattr(self, name)}
             )
-        self._check_reentry()
+        self._reject_other_reentry_settings()
 
-    def _check_reentry(self) -> None:
+    def _reject_other_reentry_settings(self) -> None:
         """Reject hyperparameters that belong to another ``reentry``."""
         belongs = {
             "counterpart": "all",

@@ -42,10 +42,13 @@ from dfl_unlearn.unlearning.protocols.at_peer.rewind_certificate import (
     exact_certificate,
     release_noised_models,
 )
-from dfl_unlearn.unlearning.requests.dissemination import check_resumable, train_and_log
-from dfl_unlearn.unlearning.requests.training_messages import (
-    log_training_cost,
-    setup_after_request,
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_trainer_resumable,
+    continue_training_and_log,
+)
+from dfl_unlearn.unlearning.requests.recovery_message_log import (
+    log_cost_without_training,
+    retain_set_engine_setup,
 )
 from dfl_unlearn.unlearning.single_model.interface import methods
 
@@ -82,7 +85,7 @@ class RewindNetworkVariant(RequesterVariant):
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training that cannot be resumed from an earlier round."""
-        check_resumable(config, "reentry='rewind_network'")
+        check_trainer_resumable(config, "reentry='rewind_network'")
         if why := deviations_from_dsgd(config).get("steps"):
             raise UnsupportedRequestError(
                 f"reentry: must not be 'rewind_network' for a run trained with {why}; "
@@ -107,7 +110,7 @@ class RewindNetworkVariant(RequesterVariant):
         protocol = self.protocol
         rounds = run.config.rounds
         start, params = _rewind_checkpoint(protocol, run)
-        stays = _unaffected_peers(protocol, run, request)
+        stays = _barely_influenced_peer_mask(protocol, run, request)
         transport = run.transport()
         transport.notify(request.requester, "notice", _NOTICE)
         state, gradients = _retrain_from_checkpoint(
@@ -264,7 +267,7 @@ def _personal_by_peer(run: TrainedRun) -> list[Mapping[str, Tensor]]:
     return [run.personal.get(peer, {}) for peer in range(run.topology.n)]
 
 
-def _unaffected_peers(
+def _barely_influenced_peer_mask(
     protocol: AtPeerFields, run: TrainedRun, request: ForgetRequest
 ) -> NDArray[np.bool_]:
     """Return a mask of peers that the owners' data barely influenced, ``(N,)``."""
@@ -291,9 +294,11 @@ def _retrain_from_checkpoint(
     data, rounds = run.data.without(request), run.config.rounds - start
     begun = PeerState(params=params, round=start)
     if not stays.any():
-        return train_and_log(run, data, begun, rounds, transport)
-    setup = setup_after_request(run, data)
-    gradients = log_training_cost(setup, begun, rounds, transport, working=~stays)
+        return continue_training_and_log(run, data, begun, rounds, transport)
+    setup = retain_set_engine_setup(run, data)
+    gradients = log_cost_without_training(
+        setup, begun, rounds, transport, working=~stays
+    )
     held = torch.from_numpy(stays)[:, None]
 
     def fixed(state: PeerState) -> PeerState:

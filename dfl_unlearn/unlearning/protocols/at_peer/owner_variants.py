@@ -7,7 +7,7 @@ import torch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
-from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
@@ -19,7 +19,7 @@ from dfl_unlearn.unlearning.certificates.correction_weights import (
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     format_peers,
-    gossip_average_notes,
+    scaled_broadcast_notes,
 )
 from dfl_unlearn.unlearning.contracts import Cost
 from dfl_unlearn.unlearning.protocols.at_peer.base_variant import (
@@ -27,7 +27,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.base_variant import (
     RequesterVariant,
     run_local_method,
 )
-from dfl_unlearn.unlearning.requests.dilution import right_share
+from dfl_unlearn.unlearning.requests.correction_dilution import right_share
 from dfl_unlearn.unlearning.single_model.build_task import local_task
 
 
@@ -87,7 +87,7 @@ class DeltaVariant(RequesterVariant):
             )
             held = weights * multiples_after_broadcast(run.topology, owner, how)
             params += torch.from_numpy(held).to(params)[:, None] * change
-            start.notes += gossip_average_notes(run, owner, how, "the change")
+            start.notes += scaled_broadcast_notes(run, owner, how, "the change")
 
 
 class PinnedVariant(RequesterVariant):

@@ -2,8 +2,8 @@
 
 A method may access only its peer's samples, past states and model; see
 ``unlearning.single_model.build_task``. For the effect of gossip on a local correction,
-see ``unlearning.requests.dilution``. ``reentry`` selects how the correction reaches the
-other peers:
+see ``unlearning.requests.correction_dilution``. ``reentry`` selects how the correction
+reaches the other peers:
 
 ==================  ================================================================
 ``requester``       only the owners' models change
@@ -40,7 +40,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import (
     AtPeerFields,
     Reentry,
 )
-from dfl_unlearn.unlearning.protocols.at_peer.neighbour_variants import (
+from dfl_unlearn.unlearning.protocols.at_peer.multi_peer_variants import (
     AllPeersVariant,
     NotifyVariant,
     without_noise,

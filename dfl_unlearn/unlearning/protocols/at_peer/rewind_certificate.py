@@ -16,7 +16,7 @@ step and W are non-expansive. For cta this requires one local step and :math:`\e
 convexity is used only for atc.
 
 Floating-point rounding also moves the stack, in every local step and every mixing; the
-noise covers it as for a single model (``unlearning.methods.rewind.rounding``).
+noise covers it as for a single model (``unlearning.methods.rewind.rounding_error``).
 
 Messages are not covered: neither those before the request nor those of the replayed
 rounds are noised. With K = T the result is retraining, ``exact`` and noiseless.
@@ -44,17 +44,17 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_violation
+from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.engine.training.loop import initial_state
 from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.tracing.local_history import known_constants
+from dfl_unlearn.tracing.local_history import known_objective_constants
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    exposure_of,
-    observers_of,
-    owners_of,
+    owner_ledger_names,
+    pre_request_exposure,
+    release_recipients,
 )
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
     LossConstants,
@@ -62,7 +62,7 @@ from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
     user_stated_constant,
 )
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-from dfl_unlearn.unlearning.methods.rewind.rounding import (
+from dfl_unlearn.unlearning.methods.rewind.rounding_error import (
     RoundingBound,
     training_rounding_bound,
 )
@@ -72,7 +72,7 @@ _SLACK = 1e-12
 _FIELDS = ("smoothness", "gradient_bound", "strong_convexity")
 
 
-def network_sensitivity(
+def rewind_sensitivity_bound(
     *,
     topology: Topology,
     form: str,
@@ -88,7 +88,7 @@ def network_sensitivity(
 ) -> float:
     """Bound the distance between the rewound and the retrained models."""
     if regime != "nonconvex" and form == "cta":
-        least = smallest_eigenvalue(topology)
+        least = eigenvalue_lower_bound(topology)
         fits = local_steps == 1 and learning_rate * smoothness <= 1 + least
         if regime == "strongly_convex" or not fits:
             raise SensitivityUnprovenError(
@@ -113,7 +113,7 @@ def network_sensitivity(
     )
 
 
-def smallest_eigenvalue(topology: Topology) -> float:
+def eigenvalue_lower_bound(topology: Topology) -> float:
     """Return a lower bound on the eigenvalues of a symmetric W.
 
     Up to 2000 peers this is the smallest eigenvalue minus a rounding margin; beyond
@@ -146,7 +146,7 @@ def a_priori_sensitivity_bound(
     method: R2d, run: TrainedRun, request: ForgetRequest, rewind: int
 ) -> NetworkBound:
     """Compute the bound from hyperparameters, run and request, without training."""
-    constants = _constants(method, run, request)
+    constants = _loss_constants(method, run, request)
     smooth, slope = constants.smoothness, constants.gradient_bound
     assert smooth is not None
     assert slope is not None
@@ -165,7 +165,7 @@ def a_priori_sensitivity_bound(
     found: dict[Regime, float] = {}
     for regime in asked:
         try:
-            found[regime] = network_sensitivity(
+            found[regime] = rewind_sensitivity_bound(
                 topology=run.topology,
                 form=form,
                 local_steps=int(local.per_round(run.data.sizes).max()),
@@ -189,7 +189,7 @@ def a_priori_sensitivity_bound(
             f"{run.config.rounds} rounds, or use epsilon=None"
         )
     regime = min(found, key=lambda name: found[name])
-    rounding = _rounding_error(run, request, constants, regime)
+    rounding = _rounding_error_bound(run, request, constants, regime)
     sensitivity, rounded = rounding.add_to_sensitivity(found[regime])
     return NetworkBound(
         sensitivity=sensitivity,
@@ -203,7 +203,7 @@ def a_priori_sensitivity_bound(
     )
 
 
-def _rounding_error(
+def _rounding_error_bound(
     run: TrainedRun, request: ForgetRequest, constants: LossConstants, regime: Regime
 ) -> RoundingBound:
     """Bound the rounding error of the rewound and the retrained stack."""
@@ -213,7 +213,7 @@ def _rounding_error(
     assert slope is not None
     slopes = [float(slope.value)]  # other peers' states move too
     for peer in range(run.topology.n):
-        known = known_constants(run, peer, request.mask(run.data))
+        known = known_objective_constants(run, peer, request.mask(run.data))
         if "gradient_bound" in known:
             slopes.append(float(known["gradient_bound"].value))
     convex = constants.strong_convexity
@@ -247,10 +247,14 @@ def _forgotten_fractions(
     return shares
 
 
-def _constants(method: R2d, run: TrainedRun, request: ForgetRequest) -> LossConstants:
+def _loss_constants(
+    method: R2d, run: TrainedRun, request: ForgetRequest
+) -> LossConstants:
     """Return L over all peers, G over those that lost samples, and mu if convex."""
     gone = request.mask(run.data)
-    known = [known_constants(run, peer, gone) for peer in range(run.topology.n)]
+    known = [
+        known_objective_constants(run, peer, gone) for peer in range(run.topology.n)
+    ]
     lacking = np.flatnonzero(_forgotten_fractions(run, request) > 0)
     everyone = range(run.topology.n)
     found: dict[str, Assumption | None] = dict.fromkeys(_FIELDS)
@@ -285,7 +289,7 @@ def _bound_conditions(
     config, local = run.config, run.config.local
     steps = local.per_round(run.data.sizes)
     kept = run.data.without(request).retained
-    why = theory_violation(run, despite=("weights",))
+    why = why_dsgd_theory_fails(run, despite=("weights",))
     checks = [
         ("training iteration", not why, why or f"d-sgd, {form}"),
         ("mixing", run.topology.stochastic == "doubly", f"{run.topology.stochastic}"),
@@ -361,8 +365,8 @@ def release_noised_models(
         state.params.double(),
         ledger=run.ledger,
         request_id=request.request_id,
-        owner=owners_of(request),
-        observers=observers_of(run, request),
+        owner=owner_ledger_names(request),
+        observers=release_recipients(run, request),
         rng=rng,
         group_size=size,
         scope="joint",
@@ -384,7 +388,7 @@ def release_noised_models(
         assumptions=assumptions,
         observers=("public",),
         exposure=(
-            *exposure_of(run, request),
+            *pre_request_exposure(run, request),
             f"the models that neighbours exchange in the {rewind} replayed rounds are "
             "not noised: scope joint covers only the final models",
             "the checkpoint that training resumed from depends on the forget set and "

@@ -31,8 +31,8 @@ from dfl_unlearn.accounting.certificate import (
     certify,
     status_from_assumptions,
 )
-from dfl_unlearn.accounting.evidence import Evidence
-from dfl_unlearn.accounting.noise.release import GaussianRelease, keyed_noise
+from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.noise.release import GaussianRelease, simulated_unit_noise
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
@@ -51,11 +51,11 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    check_budget,
-    convexity_assumptions,
-    exposure_of,
-    observers_of,
-    owners_of,
+    check_privacy_budget,
+    owner_ledger_names,
+    pre_request_exposure,
+    release_recipients,
+    strong_convexity_assumptions,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
 
@@ -118,7 +118,7 @@ class CertifiedRemoval(HiddenGradient):
                 "model with custom averaging; use retrain"
             )
         mechanism = self._release(run).mechanism(run.model.size)
-        check_budget(run, request, [mechanism], "joint")
+        check_privacy_budget(run, request, [mechanism], "joint")
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Give every peer the approximate minimizer of the perturbed objective."""
@@ -129,13 +129,13 @@ class CertifiedRemoval(HiddenGradient):
             inputs=kept.inputs,
             labels=kept.labels,
             weights=kept.weights,
-            noise=_preview_noise(run, request, release, rng),
+            noise=_preview_next_release_noise(run, request, release, rng),
         )
         path = self._minimize(tilted, run.state.mean(), release.sensitivity)
         _log_all_reduces(transport, run, request, path)
         noise, *capped, free = self.assumptions(release.noise_std, path.residuals[-1])
         assumptions = [
-            *convexity_assumptions(run.model),
+            *strong_convexity_assumptions(run.model),
             replace(noise, name="noise in the objective"),
             *capped,
             replace(
@@ -153,8 +153,8 @@ class CertifiedRemoval(HiddenGradient):
             -left,
             ledger=run.ledger,
             request_id=request.request_id,
-            owner=owners_of(request),
-            observers=observers_of(run, request),
+            owner=owner_ledger_names(request),
+            observers=release_recipients(run, request),
             rng=rng,
             status=status_from_assumptions(assumptions, adaptive=request.adaptive),
             assumptions=tuple(each.name for each in assumptions),
@@ -218,7 +218,10 @@ class CertifiedRemoval(HiddenGradient):
             accountant="exact_gaussian",
             assumptions=assumptions,
             observers=("public",),
-            exposure=(*exposure_of(run, request), *([sums] if run.data.n > 1 else [])),
+            exposure=(
+                *pre_request_exposure(run, request),
+                *([sums] if run.data.n > 1 else []),
+            ),
             notes=(
                 "the reference is the exact minimizer on the retain set under noise "
                 "of the same scale, not a finite retraining run",
@@ -243,18 +246,18 @@ class _PerturbedObjective(Objective):
         return super().gradient(theta) + self.noise
 
 
-def _preview_noise(
+def _preview_next_release_noise(
     run: TrainedRun, request: ForgetRequest, release: GaussianRelease, rng: RngTree
 ) -> Tensor:
     """Return the next release's noise from a ledger fork, spending no budget."""
     size = run.model.size
     entries = run.ledger.fork().charge_owners(
         request.request_id,
-        owners_of(request),
-        observers_of(run, request),
+        owner_ledger_names(request),
+        release_recipients(run, request),
         release.mechanism(size),
     )
-    return release.noise_std * keyed_noise(entries[0], (size,), rng)
+    return release.noise_std * simulated_unit_noise(entries[0], (size,), rng)
 
 
 def _log_all_reduces(

@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
@@ -90,7 +90,7 @@ class DpGossipBaseline:
         if self.rounds:
             langevin.LangevinBound.of(run, request, self.rounds)
         else:
-            claims.finite_epsilon(
+            claims.finite_epsilon_or_raise(
                 claims.group_rdp_curve(run, request), run, request, self.delta
             )
 

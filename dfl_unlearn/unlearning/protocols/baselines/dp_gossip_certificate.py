@@ -20,7 +20,7 @@ from dfl_unlearn.errors import (
 
 def check_group_privacy_applies(run: TrainedRun, request: ForgetRequest) -> None:
     """Reject a non-private run and a request for all samples of a peer."""
-    training_mechanisms(run)
+    recorded_dp_mechanisms(run)
     left = run.data.without(request).retained
     emptied = [i for i in request.peers if left[i] == 0]
     if emptied:
@@ -35,12 +35,12 @@ def group_rdp_curve(run: TrainedRun, request: ForgetRequest) -> RdpCurve:
     """Return the RDP curve of the forget set; peers add independent noise."""
     total = RdpCurve.zero(adjacency="add_remove")
     for size in forget_counts_by_owner(run, request).values():
-        for steps in training_mechanisms(run):
+        for steps in recorded_dp_mechanisms(run):
             total = total + group_curve(steps, size)
     return total.to_adjacency("unlearn")
 
 
-def finite_epsilon(
+def finite_epsilon_or_raise(
     curve: RdpCurve, run: TrainedRun, request: ForgetRequest, delta: float
 ) -> float:
     """Return epsilon at ``delta``, or raise if it is not finite."""
@@ -62,13 +62,13 @@ def group_privacy_certificate(
     trainer = run.config.trainer
     assert isinstance(trainer, DpGossip)
     curve = group_rdp_curve(run, request)
-    epsilon = finite_epsilon(curve, run, request, delta)
+    epsilon = finite_epsilon_or_raise(curve, run, request, delta)
     finite = [v < np.inf for v in curve.values]
     curve = curve.restrict(
         [o for o, fits in zip(curve.orders, finite, strict=True) if fits]
     )
     sizes = forget_counts_by_owner(run, request)
-    rounds = sum(steps.steps for steps in training_mechanisms(run))
+    rounds = sum(steps.steps for steps in recorded_dp_mechanisms(run))
     return certify(
         method="dp-gossip",
         request_id=request.request_id,
@@ -110,7 +110,7 @@ def forget_counts_by_owner(run: TrainedRun, request: ForgetRequest) -> dict[int,
     return {i: int(gone[run.data.rows(i)].sum()) for i in request.peers}
 
 
-def training_mechanisms(run: TrainedRun) -> list[SampledGaussianMechanism]:
+def recorded_dp_mechanisms(run: TrainedRun) -> list[SampledGaussianMechanism]:
     """Return the mechanisms that the ledger records for the training rounds.
 
     Raises:

@@ -22,13 +22,13 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -40,12 +40,12 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     check_config_replayable,
     check_updates_replayable,
     mix_local_models,
-    peer_weight_ratios,
-    stored_updates,
+    replayed_updates,
+    weight_ratios_after_request,
 )
-from dfl_unlearn.unlearning.requests.departure import without_departing_peer
-from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
-from dfl_unlearn.unlearning.requests.learning_rates import restart_lr_schedule
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
+from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 
 
 @baselines.register("fed-eraser")
@@ -104,9 +104,12 @@ class FedEraser:
         config = replace(run.config, local=self._calibration_steps(run.config.local))
         short = replace(closed, data=data, config=config)
         params, transport = Replay(run).initial.params, closed.transport()
-        steps, share = LocalRounds(short), peer_weight_ratios(run, short).to(params)
+        steps, share = (
+            LocalRounds(short),
+            weight_ratios_after_request(run, short).to(params),
+        )
         with limited_threads(config.blas_threads):
-            for t, stored in enumerate(stored_updates(run)):
+            for t, stored in enumerate(replayed_updates(run)):
                 if t % self.every:
                     continue
                 update = share * stored

@@ -25,12 +25,12 @@ from typing import ClassVar
 import torch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
@@ -38,11 +38,11 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     check_config_replayable,
     check_updates_replayable,
     mix_local_models,
-    peer_weight_ratios,
-    stored_updates,
+    replayed_updates,
+    weight_ratios_after_request,
 )
-from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
-from dfl_unlearn.unlearning.requests.learning_rates import restart_lr_schedule
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
 
 
 @baselines.register("fed-recovery")
@@ -88,10 +88,10 @@ class FedRecovery:
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after subtracting the residuals and recovering."""
         data, params = run.data.without(request), run.state.params
-        excess = 1 - peer_weight_ratios(run, replace(run, data=data))
+        excess = 1 - weight_ratios_after_request(run, replace(run, data=data))
         carried = torch.zeros_like(params, dtype=torch.float64)
         with limited_threads(run.config.blas_threads):
-            for t, stored in enumerate(stored_updates(run)):
+            for t, stored in enumerate(replayed_updates(run)):
                 carried = mix_local_models(run, t, carried, carried + excess * stored)
         transport, kept = run.transport(), params.nbytes
         if run.topology.server:

@@ -20,7 +20,7 @@ import numpy as np
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.bounds.langevin import last_iterate_sensitivity
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
@@ -28,7 +28,7 @@ from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_violation
+from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.errors import (
     GroupPrivacyError,
     InvalidHyperparameterError,
@@ -283,7 +283,7 @@ def _check_identical_noisy_rounds(run: TrainedRun, trainer: DpGossip) -> None:
             "a run from version 0.1.0; train it again, or use dp-gossip with rounds=0"
         )
     sums = np.concatenate([abs(weights).sum(axis=axis) for axis in (0, 1)])
-    other = theory_violation(run, despite=("noise",))
+    other = why_dsgd_theory_fails(run, despite=("noise",))
     for wrong, got, needed in (
         (not run.model.convex, "a model that is not convex", "linearized(...)"),
         (trainer.rate != 1, f"trainer.rate={trainer.rate:g}", "rate=1"),

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.noise.release import project_ball_
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -35,11 +35,11 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
-from dfl_unlearn.unlearning.requests.dissemination import (
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    continue_training_and_log,
     run_recovery_rounds,
-    train_and_log,
 )
-from dfl_unlearn.unlearning.requests.learning_rates import restart_lr_schedule
+from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
 
 _UNTRAINED = 10
 
@@ -116,7 +116,7 @@ class ProjectedAscent:
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the ascent and the recovery rounds."""
         data, transport = run.data.without(request), run.transport()
-        others, before = train_and_log(run, data, run.state, 1, transport)
+        others, before = continue_training_and_log(run, data, run.state, 1, transport)
         centre, owner = others.mean().to(others.params), request.requester
         if not run.topology.server:
             transport.all_reduce("mean model", centre.nbytes, owner)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.rounds.gossip import as_csr, mix
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 from dfl_unlearn.engine.rounds.local_training import (
     LocalData,
     LocalWork,
@@ -28,7 +28,7 @@ from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     Gap,
     deviations_from_dsgd,
-    theory_violation,
+    why_dsgd_theory_fails,
 )
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.tracing.replay import Replay
@@ -66,7 +66,7 @@ def mix_local_models(run: TrainedRun, t: int, params: Tensor, local: Tensor) -> 
     return mix(local, weights)
 
 
-def stored_updates(run: TrainedRun) -> Iterator[Tensor]:
+def replayed_updates(run: TrainedRun) -> Iterator[Tensor]:
     """Yield the local update of each round, shape ``(N, P)``."""
     replay, steps = Replay(run), LocalRounds(run)
     params = replay.initial.params
@@ -77,7 +77,7 @@ def stored_updates(run: TrainedRun) -> Iterator[Tensor]:
     replay.check_final_state(PeerState(params=params, round=run.state.round))
 
 
-def peer_weight_ratios(before: TrainedRun, after: TrainedRun) -> Tensor:
+def weight_ratios_after_request(before: TrainedRun, after: TrainedRun) -> Tensor:
     """Return each peer's ratio of weight after a request to before, ``(N, 1)``.
 
     The ratio is 0 for a peer without samples, whose weight goes to the others.
@@ -101,7 +101,7 @@ def check_config_replayable(config: SimulationConfig, name: str) -> None:
 
 def check_updates_replayable(run: TrainedRun, name: str) -> None:
     """Require a state that equals the initial parameters plus averaged updates."""
-    why = theory_violation(run, despite=_HARMLESS)
+    why = why_dsgd_theory_fails(run, despite=_HARMLESS)
     if run.config.device != "cpu":
         why = f"device={run.config.device!r}"
     if why:

@@ -14,7 +14,7 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.unlearning.certificates.adaptive_requests import (
     adaptive_request_assumptions,
-    is_uncovered_adaptive,
+    is_adaptive_not_covered_by_dp,
     total_privacy_loss,
 )
 from dfl_unlearn.unlearning.certificates.noise_modes import NOT_REPEATABLE
@@ -22,14 +22,16 @@ from dfl_unlearn.unlearning.certificates.rounding_margin import (
     ROUNDING_SHARE,
     rounding_assumption,
 )
-from dfl_unlearn.unlearning.certificates.shared_assumptions import exposure_of
+from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
 from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
 from dfl_unlearn.unlearning.protocols.newton.variant import Correction, NewtonVariant
-from dfl_unlearn.unlearning.requests.participants_under_churn import fault_notes
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    training_fault_notes,
+)
 
 
-def check_distance_within_cap(
+def bound_kind_within_cap(
     variant: NewtonVariant, run: TrainedRun, correction: Correction
 ) -> Bound:
     """Return the kind of bound that the distance supports; raise above the cap.
@@ -163,7 +165,7 @@ def build_certificate(
         if protocol.views
         else ("public",),
         exposure=(
-            *exposure_of(run, request),
+            *pre_request_exposure(run, request),
             *variant.exposure(),
             *(
                 [
@@ -183,15 +185,15 @@ def build_certificate(
             "ones (their positions in recovery batches stay empty) are treated as "
             "public",
             *variant.notes(run, request),
-            *fault_notes(run),
+            *training_fault_notes(run),
             *([NOT_REPEATABLE] if secure else []),
         ),
         covers=("head",) if protocol.convex_head else ("all",),
-        adaptive=is_uncovered_adaptive(request, assumptions),
+        adaptive=is_adaptive_not_covered_by_dp(request, assumptions),
     )
 
 
-def evidence_sentences(
+def bound_evidence_notes(
     prior: PriorBound, correction: Correction, run: TrainedRun, *, missed: bool
 ) -> tuple[str, ...]:
     """Return the evidence notes on the bounds before and after the correction."""

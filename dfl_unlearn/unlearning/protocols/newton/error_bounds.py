@@ -85,21 +85,21 @@ def infinite_bound(why: str) -> PriorBound:
     )
 
 
-def bound_after_step(
+def bound_after_one_newton_step(
     protocol: NewtonFields, run: TrainedRun, request: ForgetRequest, theta: Tensor
 ) -> PriorBound:
     """Return the bound after one Newton step from the mean model ``theta``."""
     if why := why_no_bound(run):
         return infinite_bound(why)
     model = run.model
-    constants, origin = _model_constants(run)
+    constants, origin = _proven_model_constants(run)
     change = float(constants["hessian_lipschitz"].value)
     gradient, _, parts = _gradient_bound(
         run, request, theta, constants, recorded_only=False
     )
     parts += origin
     newton = 0.0 if change == 0 else change / (2 * model.l2**3) * gradient**2
-    factor = _inverse_curvature_error(protocol, model.l2)
+    factor = _inverse_curvature_error_bound(protocol, model.l2)
     extra = factor * gradient if factor else 0.0
     total = newton + extra
     verdict = _format_bound(total, protocol.residual_cap)
@@ -122,7 +122,7 @@ def requester_only_bound(
     protocol: NewtonFields, run: TrainedRun, request: ForgetRequest, theta: Tensor
 ) -> PriorBound:
     """Return the bound of a requester that corrects ``theta`` alone."""
-    constants, origin = _model_constants(run)
+    constants, origin = _proven_model_constants(run)
     gradient, removed, parts = _gradient_bound(
         run, request, theta, constants, recorded_only=True
     )
@@ -141,7 +141,7 @@ def requester_only_bound(
     )
 
 
-def _model_constants(run: TrainedRun) -> tuple[dict[str, Assumption], str]:
+def _proven_model_constants(run: TrainedRun) -> tuple[dict[str, Assumption], str]:
     """Return the model's proven constants and the source of their input radius."""
     if (bound := run.model.jacobian_bound) is not None:
         return dict(run.model.constants(bound)), f"; B = {bound:.6g} of the Jacobian"
@@ -198,7 +198,7 @@ def _format_bound(total: float, cap: float) -> str:
     return f"{total:.6g}" + (" (vacuous: above the cap)" if total > cap else "")
 
 
-def _inverse_curvature_error(protocol: NewtonFields, l2: float) -> float:
+def _inverse_curvature_error_bound(protocol: NewtonFields, l2: float) -> float:
     """Bound the difference between the approximate and the exact inverse curvature."""
     if protocol.curvature == "exact_cg":
         return protocol.damping / (l2 * (l2 + protocol.damping))

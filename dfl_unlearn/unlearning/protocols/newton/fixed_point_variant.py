@@ -15,13 +15,13 @@ from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.fixed_point import (
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
-    stacked_newton,
+    newton_solve_fixed_point,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    convexity_assumptions,
     stacked_convexity_assumption,
+    strong_convexity_assumptions,
 )
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
@@ -30,7 +30,7 @@ from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
 )
 from dfl_unlearn.unlearning.protocols.newton.noise import (
     ReleasePlan,
-    calibrate,
+    calibrate_release_noise,
     per_peer_ledger_notes,
 )
 from dfl_unlearn.unlearning.protocols.newton.variant import (
@@ -62,7 +62,7 @@ class FixedPointVariant(NewtonVariant):
         """Take Newton steps on the residual of D-SGD."""
         protocol, data = self.protocol, run.data.without(request)
         equation = FixedPointEquation(run, data)
-        path = stacked_newton(
+        path = newton_solve_fixed_point(
             equation,
             self.starting_models(run),
             target=protocol.residual_cap * equation.contraction,
@@ -106,7 +106,7 @@ class FixedPointVariant(NewtonVariant):
     ) -> ReleasePlan:
         """Return one release of N P numbers."""
         shift, size = self.shift(run, correction), run.topology.n * run.model.size
-        return calibrate(self.protocol, shift, coordinates=size)
+        return calibrate_release_noise(self.protocol, shift, coordinates=size)
 
     def noised(
         self,
@@ -132,7 +132,10 @@ class FixedPointVariant(NewtonVariant):
 
     def model_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Return the assumptions under which D-SGD contracts."""
-        return [convexity_assumptions(run.model)[0], stacked_convexity_assumption(run)]
+        return [
+            strong_convexity_assumptions(run.model)[0],
+            stacked_convexity_assumption(run),
+        ]
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Return the assumption that the cap covers all models jointly."""

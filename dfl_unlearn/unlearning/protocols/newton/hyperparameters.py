@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import (
@@ -112,7 +112,7 @@ class NewtonFields(UnlearningProtocol):
             at_most=MAX_ROUNDS,
             error=wrong,
         )
-        _check_combinations(self)
+        _reject_contradictory_settings(self)
 
     @property
     def views(self) -> bool:
@@ -146,7 +146,7 @@ class NewtonFields(UnlearningProtocol):
         return self.target == "dsgd_fixed_point"
 
 
-def _check_combinations(protocol: NewtonFields) -> None:
+def _reject_contradictory_settings(protocol: NewtonFields) -> None:
     """Reject contradictory hyperparameters."""
     stacked = {
         "curvature": "linearized_gossip",
@@ -160,8 +160,8 @@ def _check_combinations(protocol: NewtonFields) -> None:
                 f"{name}: must be {needed!r} with target='dsgd_fixed_point', got "
                 f"{getattr(protocol, name)!r}; set it or use target='consensus'"
             )
-    _check_view_scope(protocol)
-    _check_secure_noise(protocol)
+    _reject_unnoised_messages(protocol)
+    _check_secure_noise_on_grid(protocol)
     if protocol.curvature == "linearized_gossip" and not protocol.stacked:
         raise InvalidHyperparameterError(
             "curvature: must be 'exact_cg' or another one of the mean model with "
@@ -199,7 +199,7 @@ def _check_combinations(protocol: NewtonFields) -> None:
         )
 
 
-def _check_secure_noise(protocol: NewtonFields) -> None:
+def _check_secure_noise_on_grid(protocol: NewtonFields) -> None:
     """Reject secure noise if the released values would not be on its grid."""
     if protocol.noise_mode != "secure":
         return
@@ -217,7 +217,7 @@ def _check_secure_noise(protocol: NewtonFields) -> None:
         )
 
 
-def _check_view_scope(protocol: NewtonFields) -> None:
+def _reject_unnoised_messages(protocol: NewtonFields) -> None:
     """Reject settings that send un-noised messages under a view scope."""
     if not protocol.views:
         if protocol.assume_secure_aggregation:

@@ -30,7 +30,7 @@ from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import (
 )
 from dfl_unlearn.unlearning.protocols.newton.noise import (
     ReleasePlan,
-    calibrate,
+    calibrate_release_noise,
     per_peer_ledger_notes,
 )
 from dfl_unlearn.unlearning.protocols.newton.variant import (
@@ -235,7 +235,7 @@ class IndependentNoiseVariant(_LocalModelsVariant):
         self, run: TrainedRun, correction: Correction | None = None
     ) -> ReleasePlan:
         """Return one release per peer; the joint observer sees them all."""
-        return calibrate(
+        return calibrate_release_noise(
             self.protocol,
             self.shift(run, correction),
             coordinates=run.model.size,

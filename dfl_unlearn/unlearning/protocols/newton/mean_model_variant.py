@@ -48,10 +48,12 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
     check_labels_can_be_sampled,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.protocols.newton.correction_path import correct_mean_model
+from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
+    correct_mean_model,
+)
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
-    bound_after_step,
+    bound_after_one_newton_step,
     infinite_bound,
 )
 from dfl_unlearn.unlearning.protocols.newton.variant import (
@@ -164,7 +166,7 @@ class MeanModelVariant(NewtonVariant):
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return the bound after one step that is solved exactly."""
         theta = self.starting_models(run).mean(0)
-        return bound_after_step(self.protocol, run, request, theta)
+        return bound_after_one_newton_step(self.protocol, run, request, theta)
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Describe how the bound on the distance was measured."""

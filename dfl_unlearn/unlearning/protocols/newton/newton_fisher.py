@@ -217,11 +217,11 @@ class NewtonFisher(NewtonFields):
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject hyperparameters that the training configuration cannot support."""
-        pipeline.check_training(self, config)
+        pipeline.check_training_config(self, config)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject an unsupported run or request, or a release over budget."""
-        pipeline.check_run(self._variant, run, request)
+        pipeline.check_run_request_and_budget(self._variant, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity to which the noise will be calibrated."""

@@ -62,7 +62,7 @@ class ReleasePlan:
         return self.seen * rdp_curve_of(self.mechanism)
 
 
-def calibrate(
+def calibrate_release_noise(
     protocol: NewtonFields,
     shift: float,
     *,

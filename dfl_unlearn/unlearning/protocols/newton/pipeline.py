@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from dfl_unlearn.accounting.certificate import status_from_assumptions
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
@@ -25,24 +25,26 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.adaptive_requests import is_uncovered_adaptive
-from dfl_unlearn.unlearning.certificates.fixed_point import check_is_dsgd
+from dfl_unlearn.unlearning.certificates.adaptive_requests import (
+    is_adaptive_not_covered_by_dp,
+)
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import check_is_dsgd
 from dfl_unlearn.unlearning.certificates.noise_modes import (
-    check_noise_not_mixed,
+    reject_secure_after_seeded,
     secure_noise_assumptions,
 )
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    check_budget,
     check_multiple_peers,
-    observers_of,
-    owners_of,
+    check_privacy_budget,
+    owner_ledger_names,
+    release_recipients,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome
 from dfl_unlearn.unlearning.protocols.newton.certificate import (
+    bound_evidence_notes,
+    bound_kind_within_cap,
     build_certificate,
-    check_distance_within_cap,
-    evidence_sentences,
     list_assumptions,
 )
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
@@ -52,38 +54,40 @@ from dfl_unlearn.unlearning.protocols.newton.variant import (
     Correction,
     NewtonVariant,
 )
-from dfl_unlearn.unlearning.requests.delivery_progress import request_progress
-from dfl_unlearn.unlearning.requests.dissemination import (
-    check_resumable,
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_trainer_resumable,
     run_recovery_rounds,
 )
+from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    all_reduce_over_present_peers,
+    final_ledger_status,
+    ledger_status_at_release,
     membership_assumptions,
-    run_over_present_peers,
-    status_at_end,
-    status_at_release,
 )
 
 _DROWNING = 0.5  # ratio of the noise norm to the norm of the released models
 
 
-def check_training(protocol: NewtonFields, config: SimulationConfig) -> None:
+def check_training_config(protocol: NewtonFields, config: SimulationConfig) -> None:
     """Reject hyperparameters that the training configuration cannot support."""
     if config.faults.unreliable:
         _check_fault_tolerance(protocol, config)
     if protocol.recovery_rounds:
-        check_resumable(config, "recovery_rounds above 0")
+        check_trainer_resumable(config, "recovery_rounds above 0")
     if protocol.stacked:
         check_is_dsgd(config, "target: must not be 'dsgd_fixed_point'")
 
 
-def check_run(variant: NewtonVariant, run: TrainedRun, request: ForgetRequest) -> None:
+def check_run_request_and_budget(
+    variant: NewtonVariant, run: TrainedRun, request: ForgetRequest
+) -> None:
     """Reject an unsupported run or request, or a release over budget."""
     protocol = variant.protocol
     check_multiple_peers(run.topology, variant.method)
-    check_training(protocol, run.config)
+    check_training_config(protocol, run.config)
     if protocol.noise_mode == "secure":
-        check_noise_not_mixed(run, request)
+        reject_secure_after_seeded(run, request)
     if protocol.calibration == "oracle_residual" and not variant.measures(run):
         raise UnsupportedRequestError(
             "calibration: must not be 'oracle_residual' where no bound is measured "
@@ -100,7 +104,7 @@ def check_run(variant: NewtonVariant, run: TrainedRun, request: ForgetRequest) -
     multiples_after_broadcast(run.topology, request.requester, protocol.dissemination)
     variant.check(run, request)
     plan = variant.planned_releases(run)
-    check_budget(run, request, [plan.mechanism] * plan.count, protocol.scope)
+    check_privacy_budget(run, request, [plan.mechanism] * plan.count, protocol.scope)
 
 
 def unlearn(
@@ -118,10 +122,10 @@ def unlearn(
         return data, kept, variant.correct(run, kept, request, rng, transport)
 
     with _redact_solver_errors(protocol, run):
-        run, (data, kept, correction) = run_over_present_peers(
+        run, (data, kept, correction) = all_reduce_over_present_peers(
             run, request, transport, correct
         )
-    bound = check_distance_within_cap(variant, run, correction)
+    bound = bound_kind_within_cap(variant, run, correction)
     prior = variant.prior_bound(run, request)
     assumptions = list_assumptions(variant, run, request, correction, bound)
     plan = variant.planned_releases(run, correction)
@@ -130,18 +134,18 @@ def unlearn(
     )
     assumptions += membership_assumptions(run, transport)
     status = status_from_assumptions(
-        assumptions, adaptive=is_uncovered_adaptive(request, assumptions)
+        assumptions, adaptive=is_adaptive_not_covered_by_dp(request, assumptions)
     )
     release = partial(
         plan.release,
         ledger=run.ledger,
         request_id=request.request_id,
-        owner=owners_of(request),
-        observers=observers_of(run, request),
+        owner=owner_ledger_names(request),
+        observers=release_recipients(run, request),
         rng=rng,
         scope=protocol.scope,
         group_size=request.size(run.data) if protocol.disclose_m else None,
-        status=status_at_release(run, status),
+        status=ledger_status_at_release(run, status),
         assumptions=tuple(a.name for a in assumptions),
     )
     rows = variant.noised(run, request, correction, release)
@@ -152,7 +156,7 @@ def unlearn(
     state, gradients = run_recovery_rounds(
         whole, data, rows, protocol.recovery_rounds, transport
     )
-    ended = status_at_end(transport, status)
+    ended = final_ledger_status(transport, status)
     run.ledger.commit(request.request_id, status=ended)
     if protocol.state_policy == "secret_state":
         kept_back = correction.rows.to(run.state.params.dtype).clone()
@@ -169,7 +173,7 @@ def unlearn(
             variant.method,
             request.request_id,
             assumptions,
-            evidence_sentences(prior, correction, run, missed=bound == "none"),
+            bound_evidence_notes(prior, correction, run, missed=bound == "none"),
         ),
         cost=Cost(
             rounds=protocol.recovery_rounds,
@@ -188,7 +192,7 @@ def unlearn(
             **prior.numbers,
             **_user_notes(variant, correction, rows, plan),
         },
-        progress=request_progress(transport),
+        progress=progress_under_faults(transport),
     )
 
 

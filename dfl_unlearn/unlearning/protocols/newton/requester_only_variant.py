@@ -43,18 +43,18 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.rounds.objective import objective_sample_weights
+from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
     MissingRecordError,
     ResidualExceedsCapError,
 )
-from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
@@ -91,7 +91,7 @@ class RequesterAloneVariant(NewtonVariant):
         transport: Transport,
     ) -> Correction:
         """Correct without communication and without other peers' samples."""
-        return correct_alone(run, request)
+        return correct_from_owner_data_only(run, request)
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return the bound left by half of the removed gradient."""
@@ -146,7 +146,7 @@ class RequesterAloneVariant(NewtonVariant):
         )
 
 
-def correct_alone(run: TrainedRun, request: ForgetRequest) -> Correction:
+def correct_from_owner_data_only(run: TrainedRun, request: ForgetRequest) -> Correction:
     """Correct the common model from the owners' local information only.
 
     The result's distance is the smallest bound that the owners can verify locally.
@@ -240,7 +240,7 @@ def _min_curvature_fraction(
     if way == math.inf:
         return 0.0
     x = run.data.store.inputs[torch.from_numpy(np.flatnonzero(mine))]
-    norms = as_features(x, torch.float64).flatten(1).square().sum(1)
+    norms = as_float_inputs(x, torch.float64).flatten(1).square().sum(1)
     bias = any(name.endswith("bias") for name in model.segments)
     steepness = math.sqrt(float(norms.max()) + bias)
     if model.loss_name == "cross-entropy":

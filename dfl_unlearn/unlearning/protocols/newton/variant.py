@@ -19,13 +19,16 @@ from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING_SHARE
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    convexity_assumptions,
-    covered_observers,
-    gossip_average_notes,
+    observers_without_prior_view,
+    scaled_broadcast_notes,
+    strong_convexity_assumptions,
 )
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
-from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan, calibrate
+from dfl_unlearn.unlearning.protocols.newton.noise import (
+    ReleasePlan,
+    calibrate_release_noise,
+)
 
 UNNOISED = "unnoised"
 """State slot that holds the corrected models before noise."""
@@ -154,7 +157,7 @@ class NewtonVariant(ABC):
     ) -> ReleasePlan:
         """Return the releases; their cost is known without the correction."""
         shift = self.shift(run, correction)
-        return calibrate(self.protocol, shift, coordinates=run.model.size)
+        return calibrate_release_noise(self.protocol, shift, coordinates=run.model.size)
 
     def shift(self, run: TrainedRun, correction: Correction | None) -> float:
         """Return the sensitivity: the public cap, except for ``oracle_residual``."""
@@ -216,11 +219,11 @@ class NewtonVariant(ABC):
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[str, ...]:
         """Return the observers covered by a guarantee on all messages."""
-        return covered_observers(run, request)
+        return observers_without_prior_view(run, request)
 
     def model_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Return the assumptions on the model."""
-        return convexity_assumptions(run.model)
+        return strong_convexity_assumptions(run.model)
 
     def curvature_assumptions(self, *, bounded: bool) -> list[Assumption]:
         """Return the assumptions added by an approximate curvature."""
@@ -241,7 +244,7 @@ class NewtonVariant(ABC):
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """Describe how dissemination changes the result."""
         how = self.protocol.dissemination
-        return gossip_average_notes(run, request.requester, how, self.held)
+        return scaled_broadcast_notes(run, request.requester, how, self.held)
 
     def cap_exceeded_error(self, correction: Correction) -> ResidualExceedsCapError:
         """Return the error for a distance above ``residual_cap``."""

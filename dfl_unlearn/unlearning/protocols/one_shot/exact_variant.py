@@ -3,14 +3,14 @@
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.rounds.least_squares import solve_ridge
+from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.training.curvature_statistics import Statistics
-from dfl_unlearn.models.curvature.stored.ridge import RidgeCost, RidgeSums
+from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
-from dfl_unlearn.unlearning.protocols.one_shot import routing
+from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
 
 
 def unlearn_exactly(
@@ -22,14 +22,14 @@ def unlearn_exactly(
     """Give every peer the retrained model; also return the reduced statistics."""
     data, requester, transport = run.data, request.requester, run.transport()
     sums, cost = RidgeSums(**statistics.shared), RidgeCost.of(data)
-    routing.fetch_statistics(transport, statistics, requester)
+    transfer_to_requester.send_statistics_to_requester(transport, statistics, requester)
     gradients = 0
     if sums.per_class and request.class_id is not None:
         sums = sums.without_class(request.class_id)
     else:
         sums -= RidgeSums.of(data, request.mask(data), per_class=sums.per_class)
-        counts = routing.forget_counts(run, request)
-        if not routing.gather_at_requester(
+        counts = transfer_to_requester.forget_set_size_per_owner(run, request)
+        if not transfer_to_requester.gather_forget_set_at_requester(
             transport,
             counts,
             requester,
@@ -38,12 +38,16 @@ def unlearn_exactly(
         ):
             counts = {requester: sum(counts.values())}
         amounts = {peer: count * cost.cost_per_sample for peer, count in counts.items()}
-        gradients = routing.log_gradient_counts(transport, amounts)
+        gradients = transfer_to_requester.log_gradient_counts(transport, amounts)
     theta = solve_ridge(sums, data.without(request), run.model.l2)
     theta = theta.to(run.state.params.dtype)
-    gradients += routing.log_gradient_counts(transport, {requester: cost.solve})
+    gradients += transfer_to_requester.log_gradient_counts(
+        transport, {requester: cost.solve}
+    )
     reduced = Statistics(shared={"gram": sums.gram, "cross": sums.cross})
-    reduced = routing.assign_statistics_holder(transport, reduced, request)
+    reduced = transfer_to_requester.assign_statistics_holder(
+        transport, reduced, request
+    )
     transport.broadcast(requester, "model", theta.nbytes, "tree")
     transport.correct()
     outcome = Outcome(
@@ -74,7 +78,7 @@ def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
             ),
             *run.conditions(request, steps=False),
         ),
-        exposure=routing.statistics_exposure(run, request, "X'X and X'Y"),
+        exposure=transfer_to_requester.statistics_exposure(run, request, "X'X and X'Y"),
         notes=(
             "the numbers of samples that each peer stores and retains are treated as "
             "public",

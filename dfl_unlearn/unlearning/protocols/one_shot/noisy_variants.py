@@ -16,7 +16,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.rounds.objective import objective_sample_weights
+from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import (
     Statistics,
@@ -24,14 +24,16 @@ from dfl_unlearn.engine.training.curvature_statistics import (
 )
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
-from dfl_unlearn.models.curvature.stored import hessian
-from dfl_unlearn.models.curvature.stored.kronecker_factors import (
-    factor_sums,
-    fisher_step,
-    linear_and_conv_layers,
+from dfl_unlearn.models.curvature.stored import newton_step
+from dfl_unlearn.models.curvature.stored.kfac_step import (
+    kfac_layers,
+    kfac_step_and_cost,
+    kronecker_factor_sums,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.protocols.newton.correction_path import correct_mean_model
+from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
+    correct_mean_model,
+)
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
     infinite_bound,
@@ -42,7 +44,7 @@ from dfl_unlearn.unlearning.protocols.newton.variant import (
     Correction,
     NewtonVariant,
 )
-from dfl_unlearn.unlearning.protocols.one_shot import routing
+from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
 
 
 class StoredStatisticsVariant(NewtonVariant):
@@ -66,7 +68,9 @@ class StoredStatisticsVariant(NewtonVariant):
         """Store the release hyperparameters and the statistics."""
         super().__init__(protocol)
         self.statistics = statistics
-        self._exposure = routing.statistics_exposure(run, request, self.contents)
+        self._exposure = transfer_to_requester.statistics_exposure(
+            run, request, self.contents
+        )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Do nothing; ``OneShotNewton.check`` validates the run."""
@@ -80,9 +84,11 @@ class StoredStatisticsVariant(NewtonVariant):
         transport: Transport,
     ) -> Correction:
         """Reduce the statistics and take the step."""
-        routing.fetch_statistics(transport, self.statistics, request.requester)
+        transfer_to_requester.send_statistics_to_requester(
+            transport, self.statistics, request.requester
+        )
         correction = self.step(run, kept, request, transport)
-        self.statistics = routing.assign_statistics_holder(
+        self.statistics = transfer_to_requester.assign_statistics_holder(
             transport, self.statistics, request
         )
         return correction
@@ -139,19 +145,19 @@ class StoredHessianVariant(StoredStatisticsVariant):
         gradients = self._subtract_forget_set(run, kept, request, transport)
         shared = self.statistics.shared
         start = shared["point"]
-        found = hessian.newton_step(
+        found = newton_step.newton_step(
             model,
             shared["sums"],
             start,
             shared["maxima"],
             rounding=float(shared["rounding"]),
         )
-        gradients += routing.log_gradient_counts(
-            transport, {requester: hessian.newton_step_cost(model)}
+        gradients += transfer_to_requester.log_gradient_counts(
+            transport, {requester: newton_step.newton_step_cost(model)}
         )
         self._bound = found.distance
         correction = replace(
-            _correction(run, start, found.move, gradients),
+            _correction_without_bound(run, start, found.move, gradients),
             distance=found.distance,
             residuals=(found.gradient_norm,),
         )
@@ -170,7 +176,7 @@ class StoredHessianVariant(StoredStatisticsVariant):
             measures=True,
         )
         return replace(
-            _correction(
+            _correction_without_bound(
                 run, start, path.theta - start, gradients + path.sample_gradients
             ),
             rows=path.theta.expand(run.topology.n, -1),
@@ -211,7 +217,7 @@ class StoredHessianVariant(StoredStatisticsVariant):
         total = factor * shared["sums"]
         for owner in request.peers:
             mine = data.owner == owner
-            part, _ = hessian.hessian_sums(
+            part, _ = newton_step.gradient_and_hessian_sums(
                 model, data.store, forgotten & mine, shared["point"]
             )
             weight = factor * float(old[mine].max())
@@ -225,18 +231,20 @@ class StoredHessianVariant(StoredStatisticsVariant):
         # The accumulated error is scaled, and the subtracted terms add as much again.
         rounding = shared[
             "rounding"
-        ] * growth + 2 * growth * hessian.rounding_error_bound(model, len(data.store))
+        ] * growth + 2 * growth * newton_step.rounding_error_bound(
+            model, len(data.store)
+        )
         self.statistics = Statistics(
             shared={**shared, "sums": total, "rounding": rounding}, own=own
         )
         counts, each = (
-            routing.forget_counts(run, request),
-            hessian.hessian_cost_per_sample(model),
+            transfer_to_requester.forget_set_size_per_owner(run, request),
+            newton_step.hessian_cost_per_sample(model),
         )
-        gradients = routing.log_gradient_counts(
+        gradients = transfer_to_requester.log_gradient_counts(
             transport, {i: m * each for i, m in counts.items()}
         )
-        routing.gather_at_requester(
+        transfer_to_requester.gather_forget_set_at_requester(
             transport, counts, request.requester, sums_bytes=total.nbytes
         )
         return gradients
@@ -295,31 +303,33 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         forgotten, requester = request.mask(data), request.requester
         # Choosing the damping needs every forgotten sample.
         size = data.store.inputs[0].nbytes + data.store.labels[0].nbytes
-        counts = routing.forget_counts(run, request)
-        routing.gather_at_requester(transport, counts, requester, sample_bytes=size)
+        counts = transfer_to_requester.forget_set_size_per_owner(run, request)
+        transfer_to_requester.gather_forget_set_at_requester(
+            transport, counts, requester, sample_bytes=size
+        )
         weights = shared["weights"].numpy()
         forget = replace(kept, weights=np.where(forgotten, weights, 0.0))
         left = torch.from_numpy(np.where(forgotten, 0.0, weights))
         point = shared["point"].to(config.torch_dtype)
-        part = factor_sums(forget, point, label_sampling_uniforms(run))
+        part = kronecker_factor_sums(forget, point, label_sampling_uniforms(run))
         retained = replace(part, sums=shared["sums"] - part.sums)
         start = (
             run.state.mean()
         )  # ``point``, or the model broadcast by an earlier request
-        move, spent = fisher_step(
+        move, spent = kfac_step_and_cost(
             forget,
             start.to(config.torch_dtype),
             retained,
             retained_weight=float(left.sum()),
-            step_sizes=_total_learning_rate(run),
+            step_sizes=_summed_learning_rates(run),
         )
         self.statistics = Statistics(
             shared={**shared, "sums": retained.sums, "weights": left}
         )
-        gradients = routing.log_gradient_counts(
+        gradients = transfer_to_requester.log_gradient_counts(
             transport, {requester: part.work + spent}
         )
-        return _correction(run, start, move, gradients)
+        return _correction_without_bound(run, start, move, gradients)
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Return an empty string: no distance is bounded."""
@@ -339,7 +349,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
 
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """Report how many parameters the step leaves unchanged."""
-        layers = linear_and_conv_layers(run.model)
+        layers = kfac_layers(run.model)
         parts = (s for layer in layers for s in (layer.weight, layer.bias) if s)
         if others := run.model.size - sum(segment.size for segment in parts):
             return (
@@ -349,14 +359,14 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         return ()
 
 
-def _total_learning_rate(run: TrainedRun) -> float:
+def _summed_learning_rates(run: TrainedRun) -> float:
     """Return the sum of training's learning rates over a peer's steps, on average."""
     config, local = run.config, run.config.local
     rates = sum(local.rate(t, config.rounds) for t in range(config.rounds))
     return rates * float(local.per_round(run.data.sizes).mean())
 
 
-def _correction(
+def _correction_without_bound(
     run: TrainedRun, start: Tensor, move: Tensor, gradients: int
 ) -> Correction:
     """Return a step that all peers take, without a bound."""

@@ -136,7 +136,9 @@ class OneShotNewton:
                     "'view_joint'; a message without noise is needed: leave it out"
                 )
         if stored.statistics_kind(run.model) != "ridge":
-            pipeline.check_run(self._variant(run, request, statistics), run, request)
+            pipeline.check_run_request_and_budget(
+                self._variant(run, request, statistics), run, request
+            )
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity to which the noise will be calibrated."""
@@ -163,7 +165,7 @@ class OneShotNewton:
         statistics, cost = stored.Statistics.of(run), run.info.get(stored.PREPARATION)
         if statistics is None:
             with untimed():
-                statistics, cost = stored.compute_statistics(run)
+                statistics, cost = stored.compute_curvature_statistics(run)
         elif statistics.holder is not None:
             cost = None  # an earlier request has reported it
         if stored.statistics_kind(run.model) == "ridge":

@@ -53,15 +53,17 @@ from dfl_unlearn.unlearning.certificates.noise_modes import (
     secure_noise_assumptions,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    check_budget,
-    covered_observers,
-    exposure_of,
-    gossip_average_notes,
+    check_privacy_budget,
+    observers_without_prior_view,
+    pre_request_exposure,
+    scaled_broadcast_notes,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
+from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.variants import RrDuVariant, choose_variant
-from dfl_unlearn.unlearning.protocols.rr_du.walk import Route
-from dfl_unlearn.unlearning.requests.participants_under_churn import fault_notes
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    training_fault_notes,
+)
 
 _VIEW: Literal["view_joint"] = "view_joint"
 _AFTER_THE_STEP = (
@@ -132,7 +134,7 @@ class Claim:
         variant = choose_variant(protocol, run)
         shift, constants = variant.cap(run, request)
         visits, size = len(route.visits) - 1, run.model.size
-        start, visit = calibrate(variant, run, route, shift, sensitivity)
+        start, visit = calibrate_walk_releases(variant, run, route, shift, sensitivity)
         assumptions = [
             *constants,
             _later_steps_assumption(protocol, route, sensitivity),
@@ -238,9 +240,11 @@ class Claim:
         """Raise if the walk would exceed the privacy budget; spends nothing."""
         if self.noiseless_visit_release is not None:
             unbounded = self.noiseless_visit_release.mechanism(self.coordinates)
-            check_budget(run, request, [unbounded], self.scope)
+            check_privacy_budget(run, request, [unbounded], self.scope)
         elif 0 < self.mu < math.inf:
-            check_budget(run, request, self._equivalent_mechanisms(), self.scope)
+            check_privacy_budget(
+                run, request, self._equivalent_mechanisms(), self.scope
+            )
 
     def _equivalent_mechanisms(self) -> list[Mechanism]:
         """Return a few mechanisms with the same privacy loss as all releases."""
@@ -286,18 +290,18 @@ class Claim:
             ),
             curve=curve,
             assumptions=self.assumptions,
-            observers=covered_observers(run, request),
+            observers=observers_without_prior_view(run, request),
             exposure=(
-                *exposure_of(run, request),
+                *pre_request_exposure(run, request),
                 "the mean of all models, from which the walk starts, is known from "
                 "before the request",
             ),
             notes=(
                 *self._notes(run, together),
-                *gossip_average_notes(
+                *scaled_broadcast_notes(
                     run, self.last, protocol.dissemination, "the model"
                 ),
-                *fault_notes(run),
+                *training_fault_notes(run),
                 *([NOT_REPEATABLE] if self.uses_secure_noise else []),
             ),
             adaptive=request.adaptive,
@@ -438,7 +442,7 @@ def _route_assumptions(route: Route) -> list[Assumption]:
     ]
 
 
-def calibrate(
+def calibrate_walk_releases(
     variant: RrDuVariant,
     run: TrainedRun,
     route: Route,
@@ -448,7 +452,9 @@ def calibrate(
     """Return the initial and per-visit releases, calibrated to public values."""
     protocol, visits = variant.protocol, len(route.visits) - 1
     if protocol.noise_mode == "secure":
-        return _secure_noise(protocol, run.model.size, shift, sensitivity, visits)
+        return _calibrate_secure_releases(
+            protocol, run.model.size, shift, sensitivity, visits
+        )
     scale = gaussian_noise_std(protocol.epsilon, protocol.delta, 1.0) * _SAFE
     costly = sensitivity > 0 and visits > 0
     start, visit = variant.noise_stds(run, route, shift, sensitivity, scale)
@@ -468,7 +474,7 @@ def calibrate(
     )
 
 
-def _secure_noise(
+def _calibrate_secure_releases(
     protocol: RrDuFields, size: int, shift: float, sensitivity: float, visits: int
 ) -> tuple[GaussianRelease, GaussianRelease]:
     """Return the initial and per-visit releases on grids, calibrated by RDP."""

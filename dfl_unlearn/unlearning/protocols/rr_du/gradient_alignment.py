@@ -37,7 +37,7 @@ Normalization = Literal["local_mean", "fixed"]
 NORMALIZATIONS: tuple[Normalization, ...] = get_args(Normalization)
 
 
-def visit_direction(
+def requester_visit_direction(
     alignment: Alignment,
     retained_gradient: Tensor,
     forget_gradient: Tensor,
@@ -82,8 +82,8 @@ def expected_step_direction(
         - \sum_{v \ne u} \pi_v w_v (\nabla\ell_v + r)
 
     ``gradients``, shape ``(N, P)``, are the data term's mean gradients over each peer's
-    retain set; see also ``visit_direction``. ``law`` is :math:`\pi` (None is uniform)
-    and ``weights`` is :math:`w` (None is all ones), both of shape ``(N,)``.
+    retain set; see also ``requester_visit_direction``. ``law`` is :math:`\pi` (None is
+    uniform) and ``weights`` is :math:`w` (None is all ones), both of shape ``(N,)``.
     """
     n = _check_gradient_shapes(gradients, forget_gradient, source)
     mass = gradients.new_full((n,), 1 / n) if law is None else law.to(gradients)
@@ -94,7 +94,7 @@ def expected_step_direction(
             f"law, weights: must have shape ({n},), got {tuple(mass.shape)}"
         )
     steps = -(gradients + regularizer)
-    steps[source] = visit_direction(
+    steps[source] = requester_visit_direction(
         alignment,
         gradients[source],
         forget_gradient,

@@ -13,7 +13,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
     ALIGNMENTS,
     Alignment,
 )
-from dfl_unlearn.unlearning.protocols.rr_du.walk import NaturalVisit
+from dfl_unlearn.unlearning.protocols.rr_du.token_route import NaturalVisit
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,7 +5,7 @@ import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import status_from_assumptions
-from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.run import TrainedRun
@@ -13,20 +13,24 @@ from dfl_unlearn.errors import TopologyError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import Walk, refuse_dead_ends
-from dfl_unlearn.unlearning.certificates.noise_modes import check_noise_not_mixed
+from dfl_unlearn.unlearning.certificates.noise_modes import reject_secure_after_seeded
 from dfl_unlearn.unlearning.certificates.shared_assumptions import check_multiple_peers
 from dfl_unlearn.unlearning.contracts import Cost, Outcome
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.token import Token, Watch
-from dfl_unlearn.unlearning.protocols.rr_du.walk import NaturalVisit, Route, draw_route
+from dfl_unlearn.unlearning.protocols.rr_du.token_route import (
+    NaturalVisit,
+    Route,
+    sample_token_route,
+)
 from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
-from dfl_unlearn.unlearning.requests.delivery_progress import request_progress
-from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    final_ledger_status,
     next_round_with_requester,
     restrict_to_final_members,
-    status_at_end,
     wait_for_requester,
 )
 
@@ -43,10 +47,10 @@ def check_topology_walkable(
             "add the reverse of every edge, or leave rr-du out"
         )
     if request.peers:
-        _natural_visit(protocol, topology, request.requester)
+        _effective_natural_visit(protocol, topology, request.requester)
 
 
-def _natural_visit(
+def _effective_natural_visit(
     protocol: RrDuFields, topology: Topology, source: int
 ) -> NaturalVisit:
     """Return the effective ``natural_visit``; a dead end forces relaying."""
@@ -60,7 +64,9 @@ def _natural_visit(
     return protocol.natural_visit
 
 
-def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> None:
+def check_walk_and_budget(
+    protocol: RrDuFields, run: TrainedRun, request: ForgetRequest
+) -> None:
     """Reject a walk that is unsupported, unprovable or over budget."""
     check_topology_walkable(protocol, run.topology, request)
     if run.config.faults.unreliable and protocol.dissemination == "gossip_average":
@@ -69,7 +75,7 @@ def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> 
             "faults, got 'gossip_average'; set dissemination='tree'"
         )
     if protocol.noise_mode == "secure":
-        check_noise_not_mixed(run, request)
+        reject_secure_after_seeded(run, request)
     if protocol.alignment == "lightweight" and len(request.peers) > 1:
         raise UnsupportedRequestError(
             f"request: must have one owner with alignment='lightweight', got "
@@ -84,14 +90,16 @@ def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) ->
     n = len(run.topology.members)
     complete = len(run.topology.edges) == n * (n - 1) // 2
     auto: Walk = "uniform" if complete else "mh"
-    route = draw_route(
+    route = sample_token_route(
         run.topology,
         request.requester,
         restart=protocol.restart_probability or 1 / n,
         hops=WalkSchedule.of(protocol, run, request).hops,
         walk=auto if protocol.walk == "auto" else protocol.walk,
         lazy=protocol.lazy,
-        natural_visit=_natural_visit(protocol, run.topology, request.requester),
+        natural_visit=_effective_natural_visit(
+            protocol, run.topology, request.requester
+        ),
         importance=protocol.visit_correction == "importance"
         or (protocol.visit_correction == "auto" and not complete),
         max_weight=protocol.max_visit_weight,
@@ -145,7 +153,7 @@ def unlearn(
     state, _ = run_recovery_rounds(whole, run.data, rows, 0, transport)
     if claim.has_ledger_entries:
         status = status_from_assumptions(claim.assumptions, adaptive=request.adaptive)
-        ended = status_at_end(transport, status)
+        ended = final_ledger_status(transport, status)
         run.ledger.commit(request.request_id, status=ended)
     return Outcome(
         run=whole,
@@ -174,7 +182,7 @@ def unlearn(
             **claim.variant.start_diagnostics(claim.initial_noise_std, run.model.size),
         },
         notes=token.notes(),
-        progress=request_progress(
+        progress=progress_under_faults(
             transport,
             generations=0 if route.faulty is None else route.faulty.generations,
             dropped=0 if route.faulty is None else route.faulty.dropped,

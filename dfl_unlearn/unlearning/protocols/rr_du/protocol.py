@@ -44,8 +44,8 @@ from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.rr_du import pipeline
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.token import Watch
+from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
-from dfl_unlearn.unlearning.protocols.rr_du.walk import Route
 
 
 @protocols.register("rr-du")
@@ -200,7 +200,7 @@ class RrDu(RrDuFields):
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a walk that is unsupported, unprovable or over budget."""
-        pipeline.check_run(self, run, request)
+        pipeline.check_walk_and_budget(self, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity of the initial release."""

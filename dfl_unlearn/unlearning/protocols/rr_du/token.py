@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import grad, vmap
 
-from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.noise.release import (
     GaussianRelease,
@@ -24,16 +24,20 @@ from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    observers_of,
-    owners_of,
+    owner_ledger_names,
+    release_recipients,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
-from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import visit_direction
+from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
+    requester_visit_direction,
+)
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import StepRule
-from dfl_unlearn.unlearning.protocols.rr_du.walk import Route
+from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
-from dfl_unlearn.unlearning.requests.participants_under_churn import status_at_release
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    ledger_status_at_release,
+)
 
 Watch = Callable[[int, Tensor], None]
 
@@ -96,7 +100,7 @@ class Token:
                 pass
             elif holder == route.source:
                 visit += 1
-                theta = self._requester_step(theta, hop, visit)
+                theta = self._noised_requester_step(theta, hop, visit)
                 if protocol.radius is not None:
                     before = float((theta - centre).norm())
                     project_ball_(theta, protocol.radius, centre)
@@ -147,7 +151,7 @@ class Token:
         gradient = self._clip(gradient * float(self._scale[holder]))
         return gradient * float(self._route.weights[holder])
 
-    def _requester_step(self, theta: Tensor, hop: int, visit: int) -> Tensor:
+    def _noised_requester_step(self, theta: Tensor, hop: int, visit: int) -> Tensor:
         """Return the model after a noised step at the requester."""
         claim, direction = self._claim, self._requester_direction(theta, hop)
         if self._protocol.noise_enters == "gradient":
@@ -176,11 +180,11 @@ class Token:
         zero = torch.zeros_like(theta)
         retained = forgotten = zero
         if protocol.alignment == "lightweight":
-            if self._visit_is_sampled(hop):
-                forgotten = self._forget_gradient(theta)
+            if self._visit_reads_forget_set(hop):
+                forgotten = self._mean_clipped_forget_gradient(theta)
         else:
             retained = self._retain_gradient(theta, source, hop)
-        direction = -visit_direction(
+        direction = -requester_visit_direction(
             protocol.alignment,
             retained,
             forgotten,
@@ -193,7 +197,7 @@ class Token:
             direction = self._clip(direction)
         return direction * float(self._route.weights[source])
 
-    def _visit_is_sampled(self, hop: int) -> bool:
+    def _visit_reads_forget_set(self, hop: int) -> bool:
         """Sample whether a subsampled visit reads the forget set."""
         rate = self._protocol.segment_subsampling
         if rate is None:
@@ -207,7 +211,7 @@ class Token:
         )
         return bool(coin.random() < rate)
 
-    def _forget_gradient(self, theta: Tensor) -> Tensor:
+    def _mean_clipped_forget_gradient(self, theta: Tensor) -> Tensor:
         """Return the mean clipped gradient of the forget set."""
         rows = torch.from_numpy(np.flatnonzero(self._request.mask(self._run.data)))
         store, clip_norm = self._run.data.store, self._protocol.clip_norm
@@ -244,12 +248,12 @@ class Token:
             value,
             ledger=run.ledger,
             request_id=request.request_id,
-            owner=owners_of(request),
-            observers=observers_of(run, request),
+            owner=owner_ledger_names(request),
+            observers=release_recipients(run, request),
             rng=self._rng,
             scope=claim.scope,
             group_size=request.size(run.data) if self._protocol.disclose_m else None,
-            status=status_at_release(
+            status=ledger_status_at_release(
                 run,
                 status_from_assumptions(claim.assumptions, adaptive=request.adaptive),
             ),
@@ -312,7 +316,7 @@ class LocalGradients:
         store, total = self._data.store, torch.zeros_like(theta)
         leaf = theta.detach().requires_grad_()
         for some in rows.split(self._model.rows_at_a_time):
-            x, y = as_features(store.inputs[some], theta.dtype), store.labels[some]
+            x, y = as_float_inputs(store.inputs[some], theta.dtype), store.labels[some]
             y = y.to(theta.dtype) if y.is_floating_point() else y
             loss = self._model.sample_losses(leaf, (x, y)).sum()
             total += torch.autograd.grad(loss, leaf)[0]
@@ -331,6 +335,6 @@ def clipped_gradient_sum(
     per_sample = vmap(grad(sample_loss), in_dims=(None, 0, 0))
     for x, y in zip(inputs.split(64), labels.split(64), strict=True):
         y = y.double() if y.is_floating_point() else y
-        gradients = per_sample(theta, as_features(x, torch.float64), y)
+        gradients = per_sample(theta, as_float_inputs(x, torch.float64), y)
         total += clip_rows(gradients, clip_norm)[0].sum(0)
     return total

@@ -21,9 +21,11 @@ from dfl_unlearn.engine.training.loop import initial_params
 from dfl_unlearn.errors import InvalidHyperparameterError, ResidualExceedsCapError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
-from dfl_unlearn.unlearning.certificates.shared_assumptions import convexity_assumptions
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    strong_convexity_assumptions,
+)
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
-from dfl_unlearn.unlearning.protocols.rr_du.walk import Route
+from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 
 _BALL_ROUNDING = 1e-9  # exceeds the rounding error of norms and quotients
 _MOSTLY_NOISE = 0.1
@@ -205,7 +207,7 @@ class VerifiedBoundVariant(RrDuVariant):
             constants += source
             cap = removal.worst_case_norm(run.data, request, bound) / model.l2
         constants = [
-            *convexity_assumptions(model),
+            *strong_convexity_assumptions(model),
             *constants,
             Assumption(
                 name="residual cap (Delta_0)",

@@ -6,11 +6,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfl_unlearn.unlearning.methods import manifold
-from dfl_unlearn.unlearning.methods.manifold import (
+from dfl_unlearn.unlearning.methods import representation_geometry
+from dfl_unlearn.unlearning.methods.representation_geometry import (
+    cosine_nearest_neighbours,
     l2_normalize,
     mmcr_loss,
-    nearest_neighbours,
     triplet_gap,
     triplet_loss,
 )
@@ -62,7 +62,7 @@ def test_neighbours_are_the_most_similar_rows_however_long(m, n, k, seed):
     draw = np.random.default_rng(seed)
     queries, pool = draw.normal(size=(m, 3)), draw.normal(size=(n, 3))
     pool *= draw.uniform(0.1, 10, size=(n, 1))
-    found = nearest_neighbours(
+    found = cosine_nearest_neighbours(
         torch.from_numpy(queries), torch.from_numpy(pool), k
     ).numpy()
     assert found.shape == (m, min(k, n))
@@ -74,9 +74,9 @@ def test_neighbours_are_the_most_similar_rows_however_long(m, n, k, seed):
 def test_blocks_of_queries_change_nothing(monkeypatch):
     draw = np.random.default_rng(1)
     queries, pool = (torch.from_numpy(draw.normal(size=(n, 4))) for n in (11, 6))
-    at_once = nearest_neighbours(queries, pool, 3)
-    monkeypatch.setattr(manifold, "_BLOCK_FLOATS", 13)
-    assert torch.equal(nearest_neighbours(queries, pool, 3), at_once)
+    at_once = cosine_nearest_neighbours(queries, pool, 3)
+    monkeypatch.setattr(representation_geometry, "_BLOCK_FLOATS", 13)
+    assert torch.equal(cosine_nearest_neighbours(queries, pool, 3), at_once)
 
 
 def test_rows_of_zeros_stay_zero_with_a_bounded_gradient():

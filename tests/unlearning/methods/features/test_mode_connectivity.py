@@ -13,8 +13,8 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.methods.mode_connectivity import (
-    bezier,
     fit_bezier_control_point,
+    quadratic_bezier_point,
 )
 from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import Budget
@@ -30,7 +30,7 @@ START, CONTROL, END = (
     ("t", "point"), [(0, (0, 0)), (0.25, (0.5, 1.5)), (0.5, (1, 2)), (1, (2, 0))]
 )
 def test_the_curve_goes_through_the_oracles_points(t, point):
-    assert bezier(START, CONTROL, END, t).tolist() == list(point)
+    assert quadratic_bezier_point(START, CONTROL, END, t).tolist() == list(point)
 
 
 def test_a_control_point_in_the_middle_makes_a_straight_line():
@@ -38,7 +38,8 @@ def test_a_control_point_in_the_middle_makes_a_straight_line():
     start, end = torch.randn(2, 7, generator=draw, dtype=torch.float64)
     for t in (0, 0.1, 0.5, 0.9, 1):
         torch.testing.assert_close(
-            bezier(start, (start + end) / 2, end, t), (1 - t) * start + t * end
+            quadratic_bezier_point(start, (start + end) / 2, end, t),
+            (1 - t) * start + t * end,
         )
 
 
@@ -82,7 +83,7 @@ def test_a_fit_moves_the_control_point_and_leaves_both_ends_to_the_bit(task):
     assert not torch.equal(moved, control)
 
     def loss(w):
-        params = bezier(current, w, end, 0.5)
+        params = quadratic_bezier_point(current, w, end, 0.5)
         return float(task.model.sample_losses(params, task.retain).mean())
 
     assert loss(moved) < 0.8 * loss(control)

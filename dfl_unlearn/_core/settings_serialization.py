@@ -1,0 +1,135 @@
+"""Backward-compatible serialisation of the fields of settings classes.
+
+Configurations, protocols and requests are stored with every field they had in the first
+release (listed in ``fields.json``). A field added later is stored only if it differs
+from its default. Code that does not use the new field therefore produces the same
+files, case names, noise keys and comparisons as an earlier version. This implies two
+rules:
+
+- The default of a later field never changes. New behaviour needs a new value or a new
+  field.
+- If that default behaves differently from the first release, the field is always
+  stored, and a file without it keeps its original meaning (see ``MEANT``). A protocol
+  instead omits such a field at its original value, so that its stored form, which
+  identifies attempts and seeds their noise, stays the same.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import MISSING, fields, is_dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from dfl_unlearn._core.dataclass_parsing import declared_settings
+from dfl_unlearn.registry import Registry
+
+MEANT: Mapping[str, Mapping[str, Any]] = {
+    "GraphForm": {"order": "name"},
+    "datasets breast-cancer": {"statistics": "train"},
+    "datasets breast-cancer-unit": {"statistics": "all"},
+    "FineTune": {"learning_rate": "last"},
+}
+"""For later fields whose default differs from version 0.1.0: its implied value."""
+
+
+def stored_fields(value: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass that are stored, without converting values."""
+    cls = type(value)
+    ours = cls.__module__.startswith("dfl_unlearn.")
+    first = _first_release_fields().get(cls.__name__) if ours else None
+    meant = MEANT.get(cls.__name__, {})
+    return {
+        f.name: getattr(value, f.name)
+        for f in fields(value)
+        if first is None
+        or f.name in first
+        or not _strictly_equal(
+            getattr(value, f.name), meant.get(f.name, _field_default(f))
+        )
+    }
+
+
+def implied_legacy_fields(cls: Any, table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``MEANT`` values of fields that a stored dataclass omits.
+
+    A table that lacks a field of the first release was written by a user, for example
+    to override a stored experiment. Nothing is returned for it, so the current defaults
+    apply.
+    """
+    if cls.__name__ not in MEANT or not cls.__module__.startswith("dfl_unlearn."):
+        return {}
+    stored = _first_release_fields()[cls.__name__] & {f.name for f in fields(cls)}
+    return dict(MEANT[cls.__name__]) if stored <= table.keys() else {}
+
+
+def settings_to_dicts(
+    value: Any,
+    registries: Iterable[Registry[Any]] = (),
+    *,
+    entries: Callable[[Any], Mapping[str, Any]] = stored_fields,
+    scalar: Callable[[Any], Any] = lambda value: value,
+) -> Any:
+    """Convert settings to plain tables that ``parse_dataclass_strict`` can read back.
+
+    The result consists of dictionaries with string keys, lists and scalars. Sets become
+    sorted lists.
+    """
+
+    def plain(value: Any) -> Any:
+        if value is None or type(value) in (str, int, float, bool):
+            return scalar(value)
+        if is_dataclass(value) and not isinstance(value, type):
+            names = (registry.find(value) for registry in known)
+            name = next(filter(None, names), None)
+            value = ({} if name is None else {"use": name}) | dict(entries(value))
+        if isinstance(value, Mapping):
+            return {str(key): plain(entry) for key, entry in value.items()}
+        if isinstance(value, set | frozenset):
+            return sorted(map(plain, value))
+        if isinstance(value, tuple | list):
+            return list(map(plain, value))
+        return scalar(value)
+
+    known = tuple(registries)
+    return plain(value)
+
+
+def stored_options(kind: str, entry: Any, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a registered function that are stored."""
+    first, settings = _first_release_fields().get(kind), declared_settings(entry)
+    return {
+        name: value
+        for name, value in given.items()
+        if first is None
+        or name in first
+        or name in MEANT.get(kind, {})
+        or name not in settings
+        or not _strictly_equal(value, settings[name].default)
+    }
+
+
+def drop_options_at_legacy_value(kind: str, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop later arguments whose value reproduces the behaviour of version 0.1.0."""
+    first, meant = _first_release_fields().get(kind, frozenset()), MEANT.get(kind, {})
+    return {
+        name: value
+        for name, value in given.items()
+        if name in first or name not in meant or value != meant[name]
+    }
+
+
+def _field_default(field: Any) -> Any:
+    made = field.default_factory
+    return field.default if made is MISSING else made()
+
+
+def _strictly_equal(one: Any, other: Any) -> bool:
+    return type(one) is type(other) and bool(one == other)
+
+
+@cache
+def _first_release_fields() -> Mapping[str, frozenset[str]]:
+    """Return the field names of version 0.1.0, by class or by registry entry."""
+    text = Path(__file__).with_name("fields.json").read_text("utf-8")
+    return {name: frozenset(known.split()) for name, known in json.loads(text).items()}

@@ -1,0 +1,383 @@
+"""Composition of ledger entries per owner, request and observer (pure functions).
+
+Each distinct release that an observer has seen counts once, however often and by
+whichever route it arrived.
+
+A guarantee concerns the forget set of one request, so an owner has one account per
+request. It holds the noisy releases that protect this forget set and may still depend
+on it. Releases made while the samples were in the training data give them no protection
+and are counted as exposed. Later releases computed only from earlier releases and the
+retain set are post-processing and cost nothing.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.gaussian import compose_gaussians, gaussian_epsilon
+from dfl_unlearn.accounting.group_privacy import group_curve
+from dfl_unlearn.accounting.ledger.entries import (
+    EVERYONE,
+    LedgerEntry,
+    Observer,
+    colluding_observer_id,
+    observer_peers,
+)
+from dfl_unlearn.accounting.mechanisms import (
+    Adjacency,
+    DiscreteGaussianMechanism,
+    SampledGaussianMechanism,
+)
+from dfl_unlearn.accounting.rdp import RdpCurve, rdp_to_epsilon
+
+
+@dataclass(frozen=True, kw_only=True)
+class LedgerRow:
+    """One privacy account, as a table row.
+
+    Attributes:
+        owner: The data owner.
+        observer: The observer; a colluding set pools the views of its members.
+        releases: Number of distinct releases seen.
+        epsilon: Total epsilon at ``delta``.
+        delta: The delta at which epsilon is reported.
+        remaining: Epsilon left at the budget's delta, or None without a limit.
+        status: Certificate status of the last release seen, or "".
+        pre_request: Messages from the owner that the observer received before any
+            request, which have no epsilon; None if they were not counted.
+        shared: Whether several members of a colluding set saw the same release, which
+            counts once.
+        request: The request whose forget set the account covers; "" if the entries do
+            not distinguish requests.
+        exposed: Number of distinct releases computed while the forget set was still in
+            the data; no epsilon protects it in those.
+    """
+
+    owner: str
+    observer: Observer
+    releases: int
+    epsilon: float
+    delta: float
+    remaining: float | None
+    status: str
+    pre_request: int | None = None
+    shared: bool = False
+    request: str = ""
+    exposed: int = 0
+
+
+def entries_by_request(entries: Sequence[LedgerEntry]) -> dict[str, list[LedgerEntry]]:
+    """Group an owner's entries by the request whose forget set they cover.
+
+    An entry without ``about`` is listed under "" and also counts for every earlier
+      request.
+    """
+    found: dict[str, list[LedgerEntry]] = {}
+    silent = []
+    for entry in entries:
+        if entry.about is None:
+            silent.append(entry)
+            for known in found.values():
+                known.append(entry)
+        for name in entry.about or ():
+            found.setdefault(name, []).append(entry)
+    return {"": silent, **found} if silent else found
+
+
+def count_releases_with_forget_set(
+    releases: Iterable[LedgerEntry], request: str, observer: Observer
+) -> int:
+    """Count the releases an observer saw whose data still held the forget set.
+
+    The count is 0 if ``request`` is "".
+    """
+    return len(
+        {
+            entry.release_id
+            for entry in releases
+            if request
+            and entry.carried is not None
+            and request not in (*entry.carried, entry.request_id)
+            and entry.noise_drawn
+            and entry.seen_by(observer)
+        }
+    )
+
+
+def entries_seen_by(
+    entries: Sequence[LedgerEntry], observer: Observer
+) -> list[LedgerEntry]:
+    """Return the entries that count for an observer, each release once."""
+    releases: dict[str, LedgerEntry] = {}
+    for entry in entries:
+        if entry.noise_drawn and entry.seen_by(observer):
+            releases.setdefault(entry.release_id, entry)
+    return list(releases.values())
+
+
+def entries_by_observer(
+    entries: Sequence[LedgerEntry], observers: Iterable[Observer]
+) -> dict[Observer, tuple[LedgerEntry, ...]]:
+    """Return the entries seen by each observer, as in ``entries_seen_by``.
+
+    Observers with the same view share one tuple, so a broadcast to a thousand peers is
+      composed only once.
+    """
+    audiences = {entry.observers: entry for entry in entries}.values()
+    shared: dict[tuple[bool, ...], tuple[LedgerEntry, ...]] = {}
+    seen = {}
+    for one in observers:
+        key = tuple(entry.seen_by(one) for entry in audiences)
+        if key not in shared:
+            shared[key] = tuple(entries_seen_by(entries, one))
+        seen[one] = shared[key]
+    return seen
+
+
+def composed_gdp_mu(seen: Sequence[LedgerEntry]) -> float | None:
+    """Return the Gaussian-DP parameter mu of the composed releases.
+
+    The result is None if any release is discrete or subsampled at a rate in (0, 1).
+    """
+    plain: list[float] = []
+    for entry in seen:
+        if isinstance(entry.mechanism, DiscreteGaussianMechanism):
+            return None
+        mu = entry.mechanism.mu
+        if mu is None:
+            return None
+        plain.append(mu)
+    return compose_gaussians(plain)
+
+
+def composed_rdp_curve(
+    seen: Sequence[LedgerEntry], adjacency: Adjacency = "unlearn"
+) -> RdpCurve:
+    """Return the RDP curve of the composed releases."""
+    if not seen:
+        return RdpCurve.zero(adjacency=adjacency)
+    return _sum_rdp_curves([entry.curve for entry in seen])
+
+
+def total_epsilon(
+    seen: Sequence[LedgerEntry], delta: float, *, order: float | None = None
+) -> float:
+    """Return the epsilon of the composed releases, rounded up.
+
+    This is the smaller of the RDP bound and, if all releases are plain Gaussians, the
+    exact value. If ``order`` is given, it is the RDP bound at that order.
+    """
+    curve = composed_rdp_curve(seen)
+    if order is not None:
+        return _epsilon_at_order(curve, order, delta)
+    mu, bound = composed_gdp_mu(seen), curve.to_epsilon(delta).epsilon
+    return bound if mu is None else min(gaussian_epsilon(mu, delta), bound)
+
+
+def group_epsilon(
+    seen: Sequence[LedgerEntry],
+    delta: float,
+    group_size: int,
+    *,
+    order: float | None = None,
+) -> float:
+    """Return the composed epsilon for a group of samples of one peer.
+
+    As ``total_epsilon``, with group privacy applied to each release; exact if all
+    releases are plain Gaussians.
+    """
+    validate.integer(at_least=1, group_size=group_size)
+    if group_size == 1:
+        return total_epsilon(seen, delta, order=order)
+    curve = _sum_rdp_curves(
+        [
+            group_curve(entry.mechanism, group_size, entry.curve.orders)
+            if isinstance(entry.mechanism, SampledGaussianMechanism)
+            else entry.curve.group(group_size)
+            for entry in seen
+        ]
+    )
+    if order is not None:
+        return _epsilon_at_order(curve, order, delta)
+    mu, bound = composed_gdp_mu(seen), curve.to_epsilon(delta).epsilon
+    if mu is None:
+        return bound
+    return min(
+        gaussian_epsilon(math.nextafter(group_size * mu, math.inf), delta), bound
+    )
+
+
+def full_collusion_observer(entries: Sequence[LedgerEntry]) -> Observer | None:
+    """Return the colluding set of all peers the entries name, or None if empty."""
+    audiences = {entry.observers for entry in entries}
+    peers = {peer for some in audiences for one in some for peer in observer_peers(one)}
+    return colluding_observer_id(peers) if peers else None
+
+
+def account_rows(
+    owner: str,
+    entries: Sequence[LedgerEntry],
+    *,
+    cap: Callable[[Observer], float | None],
+    delta: float,
+    order: float | None = None,
+    at: float | None = None,
+    observer: Observer | None = None,
+    sent: Mapping[int, int] | None = None,
+    releases: Sequence[LedgerEntry] = (),
+) -> tuple[LedgerRow, ...]:
+    """Return the table rows of one owner's accounts.
+
+    Args:
+        owner: ``"peer:<i>"``.
+        entries: The owner's entries.
+        cap: Maps an observer to its epsilon limit, or None.
+        delta: The budget's delta.
+        order: If given, the only Rényi order used.
+        at: Delta at which epsilon is reported; defaults to ``delta``.
+        observer: If given, only this observer, even if it has seen nothing.
+        sent: Messages the owner sent to each peer before any request, if counted.
+        releases: Entries of all owners, to count exposed releases.
+
+    Returns:
+        For each request: a row per observer, a row for all observers colluding if
+        they see more than any one alone, and a row for the public.
+    """
+    return tuple(
+        row
+        for request, covered in entries_by_request(entries).items()
+        for row in _rows_for_request(
+            LedgerRow(
+                owner=owner,
+                observer="public",
+                releases=0,
+                epsilon=0.0,
+                delta=delta if at is None else at,
+                remaining=None,
+                status="",
+                request=request,
+            ),
+            covered,
+            cap=cap,
+            delta=delta,
+            order=order,
+            observer=observer,
+            sent=sent,
+            releases=releases,
+        )
+    )
+
+
+def _rows_for_request(
+    blank: LedgerRow,
+    entries: Sequence[LedgerEntry],
+    *,
+    cap: Callable[[Observer], float | None],
+    delta: float,
+    order: float | None,
+    observer: Observer | None,
+    sent: Mapping[int, int] | None,
+    releases: Sequence[LedgerEntry],
+) -> list[LedgerRow]:
+    """Return the rows of one account; ``blank`` holds their common fields."""
+    known = {one for some in {entry.observers for entry in entries} for one in some}
+    known |= {f"peer:{peer}" for peer in sent or ()}
+    named = sorted(known - {"public"}, key=observer_sort_key)
+    if observer is not None:
+        named = [] if observer == "public" else [observer]
+    seen = entries_by_observer(entries, (*named, "public"))
+    union = full_collusion_observer(entries)
+    if observer is None and union is not None and union not in seen:
+        all_seen = tuple(entries_seen_by(entries, union))
+        if all(len(all_seen) > len(seen[one]) for one in named):
+            named.append(union)
+            seen[union] = all_seen
+    totals = {
+        key: tuple(total_epsilon(some, d, order=order) for d in (blank.delta, delta))
+        for key, some in {id(some): some for some in seen.values()}.items()
+    }
+    rows = []
+    for one in (*named, *(["public"] if observer in (None, "public") else [])):
+        (epsilon, spent), most = totals[id(seen[one])], cap(one)
+        peers = observer_peers(one)
+        several = peers if len(peers) > 1 else ()
+        apart = sum(len(entries_seen_by(entries, f"peer:{peer}")) for peer in several)
+        rows.append(
+            replace(
+                blank,
+                observer=one,
+                releases=len(seen[one]),
+                epsilon=epsilon,
+                remaining=None if most is None else max(0.0, most - spent),
+                status=seen[one][-1].status if seen[one] else "",
+                pre_request=None
+                if sent is None
+                else sum(sent.get(peer, 0) for peer in peers),
+                shared=apart > len(seen[one]),
+                exposed=count_releases_with_forget_set(releases, blank.request, one),
+            )
+        )
+    return rows
+
+
+def format_rows(rows: Sequence[LedgerRow], delta: float) -> str:
+    """Format accounts as a text table; observers with equal rows share a line."""
+    counted = any(row.pre_request is not None for row in rows)
+    asked = any(row.request for row in rows)
+    before = ["pre-request msgs"] if counted else []
+    told = ["unprotected releases"] if asked else []
+    head = [f"ε (δ={delta:g})", "budget left", "status"]
+    about = ["request"] if asked else []
+    cells = [["owner", *about, "observers", *before, *told, "releases", *head]]
+    groups: dict[LedgerRow, list[str]] = {}
+    for row in rows:
+        groups.setdefault(replace(row, observer=""), []).append(row.observer)
+    for row, names in groups.items():
+        several = f"{names[0]} … {names[-1]} ({len(names)})"
+        status = row.status or "-"
+        cells.append(
+            [
+                row.owner,
+                *([row.request or "-"] if asked else []),
+                several if len(names) > 4 else ", ".join(names),
+                *([str(row.pre_request or 0)] if counted else []),
+                *([str(row.exposed)] if asked else []),
+                str(row.releases),
+                f"{round_up(row.epsilon, 4):g}",
+                "no limit"
+                if row.remaining is None
+                else f"{-round_up(-row.remaining, 4):g}",
+                f"{status} (same noise, counted once)" if row.shared else status,
+            ]
+        )
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    return "\n".join(
+        "  ".join(
+            cell.ljust(width) for cell, width in zip(line, widths, strict=True)
+        ).rstrip()
+        for line in cells
+    )
+
+
+def _sum_rdp_curves(curves: Sequence[RdpCurve]) -> RdpCurve:
+    """Return the sum of RDP curves."""
+    if not curves:
+        return RdpCurve.zero()
+    total = curves[0]
+    for curve in curves[1:]:
+        total = replace(total + curve, description="")
+    return replace(total, description=f"{len(curves)} releases")
+
+
+def _epsilon_at_order(curve: RdpCurve, order: float, delta: float) -> float:
+    """Return epsilon at one order, without the total-variation shortcut."""
+    one = curve.restrict((order,))
+    return rdp_to_epsilon(one.orders, one.values, delta, variation=False).epsilon
+
+
+def observer_sort_key(name: str) -> tuple[int, list[int]]:
+    """Return a sort key for observer and owner ids: size of the set, then indices."""
+    peers = [] if name == EVERYONE else sorted(observer_peers(name))
+    return len(peers), peers

@@ -1,0 +1,229 @@
+"""Helpers shared by commands: locating a run and running an experiment."""
+
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from shlex import quote
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dfl_unlearn._core.validate import safe_repr, strip_control_chars
+from dfl_unlearn.cli.output import (
+    common,
+    display_path,
+    json_text,
+    outcome_json,
+    print_error,
+    print_even_if_quiet,
+    print_info,
+    print_paragraph,
+    print_results_path,
+)
+from dfl_unlearn.errors import InputFileError
+
+if TYPE_CHECKING:
+    from dfl_unlearn.engine.config import ExecutionConfig
+    from dfl_unlearn.engine.run import TrainedRun
+    from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+    from dfl_unlearn.experiment import Experiment
+    from dfl_unlearn.experiment.run_unlearning import Refusal
+    from dfl_unlearn.unlearning.contracts import Outcome
+
+
+class RayOptions(NamedTuple):
+    """Ray cluster options. Only the command line, never a file, can allow remotes."""
+
+    address: str | None
+    allowed: bool
+
+
+def with_execution_options(
+    experiment: "Experiment",
+    engine: str | None,
+    workers: int | None,
+    remote: RayOptions,
+    *,
+    allow_large: bool = False,
+) -> "Experiment":
+    """Return the experiment with the command-line execution options applied."""
+    execution = execution_from_options(
+        experiment.execution, engine, workers, remote, allow_large=allow_large
+    )
+    return replace(experiment, execution=execution)
+
+
+def execution_from_options(
+    execution: "ExecutionConfig",
+    engine: str | None,
+    workers: int | None,
+    remote: RayOptions,
+    *,
+    allow_large: bool = False,
+) -> "ExecutionConfig":
+    """Return the execution settings with the command-line options applied."""
+    changes: dict[str, Any] = {"allow_large": True} if allow_large else {}
+    changes |= {"ray_allow_remote": remote.allowed}
+    if remote.address is not None:
+        changes |= {"ray_address": remote.address}
+    if engine is not None:
+        changes |= {"engine": engine}
+    if workers is not None:
+        changes |= {"workers": workers}
+    return replace(execution, **changes)
+
+
+def run_and_print(
+    experiment: "Experiment",
+    *,
+    page: bool,
+    how: Callable[..., Any] | None = None,
+    max_graph_mb: int | None = None,
+    finale: Callable[[], None] | None = None,
+) -> None:
+    """Run an experiment and print its results; exit with 4 if a request is rejected.
+
+    ``finale`` prints an additional result just before the line that names the folder.
+    """
+    from dfl_unlearn.experiment import run_experiment
+
+    if not page:
+        section = replace(experiment.report, figures=(), html=False)
+        experiment = replace(experiment, report=section)
+    execution = replace(experiment.execution, progress=not common.quiet)
+    experiment = replace(experiment, execution=execution)
+    tell: Callable[[str], None] | None = None
+    if not common.quiet:
+        tell = lambda line: print_error(f"... {strip_control_chars(line)}")  # noqa: E731
+    refusals: list[Refusal] = []
+    if how is None:
+        how = lambda one, **more: run_experiment(one, common.runs, **more)  # noqa: E731
+    trained, outcomes, tables = how(
+        experiment, tell=tell, refusals=refusals, max_graph_mb=max_graph_mb
+    )
+    assert trained.folder is not None
+    if common.as_json:
+        print_even_if_quiet(
+            json_text(
+                {
+                    "folder": str(trained.folder),
+                    "digest": trained.digest,
+                    "outcomes": [
+                        outcome_json(o, t)
+                        for o, t in zip(outcomes, tables, strict=True)
+                    ],
+                    "refused": [
+                        {
+                            "request": r.request_id,
+                            "protocol": r.protocol,
+                            "error": type(r.error).__name__,
+                            "message": str(r.error),
+                        }
+                        for r in refusals
+                    ],
+                }
+            )
+        )
+        exit_if_rejected(refusals)
+        return
+    _print_results(trained, outcomes, tables)
+    if finale is not None:
+        finale()
+    _print_next_steps(trained, outcomes)
+    print_results_path(trained.folder, page=experiment.report.html)
+    exit_if_rejected(refusals)
+
+
+def _print_results(
+    run: "TrainedRun", outcomes: "Sequence[Outcome]", tables: "Sequence[ResultsTable]"
+) -> None:
+    """Print training, influence and certificates, then the tables, to stay visible."""
+    from dfl_unlearn.reporting.results.protocol_comparison import comparison_tables
+    from dfl_unlearn.reporting.results.run_view import ResultsView
+    from dfl_unlearn.reporting.terminal import (
+        certificate_lines,
+        influence_table_lines,
+        table_lines,
+        training_result_lines,
+    )
+
+    print_paragraph(
+        [*training_result_lines(run), f"Result checksum (digest): {run.digest}"]
+    )
+    if not outcomes:
+        return
+    for line in influence_table_lines(run, outcomes[0].request.requester):
+        print_info(line)
+    print_info("")
+    for line in certificate_lines(outcomes):
+        print_even_if_quiet(line)
+    for side in comparison_tables(ResultsView.of(outcomes, tables)):
+        print_paragraph(table_lines(side))
+
+
+def _print_next_steps(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
+    """Print suggestions for the next command."""
+    assert run.folder is not None
+    folder = display_path(run.folder)
+    # A bare name is looked up in the default runs folder only.
+    name = quote(folder if common.runs else run.folder.name)
+    print_info("")
+    other = run.data.retained.nonzero()[0][:6][-1]
+    print_info(
+        f"Next: dfl-unlearn unlearn {name} --peer {other} --all  "
+        f"# unlearn all data of peer {other}"
+    )
+    claims = (outcome.certificate for outcome in outcomes)
+    noised = any(claim is not None and claim.noise_std > 0 for claim in claims)
+    if not run.config.faults.models and (noised or not outcomes):
+        print_info(
+            f"      dfl-unlearn audit {name} --replicas 100  # test the guarantees on "
+            "100 runs"
+        )
+    config = quote(f"{folder}/config.toml")
+    print_info(
+        f"      dfl-unlearn run {config} topology.use=complete  # another topology"
+    )
+
+
+def build_protocol_or_method(kind: Any, fields: Sequence[str] | None, name: str) -> Any:
+    """Build a protocol or method from ``field=value`` arguments."""
+    from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
+    from dfl_unlearn._core.files.config_file import parse_override
+    from dfl_unlearn.experiment import set_nested_value
+    from dfl_unlearn.unlearning.protocol_json import REGISTRIES
+
+    given: dict[str, Any] = {}
+    for text in fields or ():
+        set_nested_value(given, *parse_override(text))
+    return parse_dataclass_strict(kind, given, name, registries=REGISTRIES)
+
+
+def exit_if_rejected(refusals: "Sequence[Refusal]") -> None:
+    """Print the rejected requests, if any, and exit with the first one's code."""
+    for refused in refusals:
+        print_error(f"rejected: {refused}")
+    if refusals:
+        sys.exit(refusals[0].error.exit_code)
+
+
+def find_run_folder(name: str, *, apps: bool = False) -> Path:
+    """Resolve a run's name or path; ``apps`` also accepts a Flower app's folder."""
+    from dfl_unlearn._core.files.atomic_write import cause
+    from dfl_unlearn.simulation.folder.run_folder import runs_root
+
+    inside = runs_root(common.runs) / name
+    try:
+        folder = inside if inside.is_dir() or not Path(name).is_dir() else Path(name)
+        refused = not apps and (folder / "app.json").is_file()
+    except OSError as error:
+        raise InputFileError(
+            f"{safe_repr(name)}: must be a run's name or folder, got {cause(error)}; "
+            "see the runs folder for names"
+        ) from error
+    if refused:
+        raise InputFileError(
+            f"{safe_repr(name)}: must be a simulator run, got a Flower app's run, "
+            "which only 'report' opens; to forget a peer there, run 'dfl-unlearn "
+            "flower APP --forget-peer PEER'"
+        )
+    return folder

@@ -1,0 +1,28 @@
+"""The inputs that every backend needs, apart from the initial state."""
+
+from dataclasses import dataclass
+
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import TopologySchedule
+
+
+@dataclass(frozen=True, kw_only=True)
+class EngineSetup:
+    """Everything a backend needs besides its initial state.
+
+    ``schedule`` is the topology of every round without faults. The network clock, which
+    indexes faults, is ``ahead`` rounds ahead of the training round. ``draws`` overrides
+    the faults drawn from ``config.faults``.
+    """
+
+    schedule: TopologySchedule
+    data: PeerData
+    model: FlatModel
+    config: SimulationConfig
+    rng: RngTree
+    ahead: int = 0
+    draws: FaultRealization | None = None

@@ -1,0 +1,78 @@
+"""Communication cost of training, recomputed from the settings and the seed."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.events.scheduler import plan_rounds
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.messages.simulated_time import gossip_messages
+from dfl_unlearn.engine.messages.transport import HEADER_BYTES
+from dfl_unlearn.engine.rounds.least_squares_backend import (
+    is_closed_form,
+    log_closed_form_round,
+)
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
+from dfl_unlearn.engine.trainers.interface import (
+    message_bytes,
+    trainer_mixing_topologies,
+)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Traffic:
+    """Cumulative communication cost after each of the rounds 1 to T, shape ``(T,)``.
+
+    Lost messages are included, and ``bytes`` includes headers.
+    """
+
+    rounds: NDArray[np.int64]
+    messages: NDArray[np.int64]
+    bytes: NDArray[np.int64]
+
+    def __repr__(self) -> str:
+        """Return the totals."""
+        return (
+            f"Traffic({self.messages[-1:].sum():,} messages, {self.bytes[-1:].sum():,} "
+            f"bytes in {len(self.rounds):,} rounds)"
+        )
+
+
+def count_traffic(setup: EngineSetup, rounds: int) -> Traffic:
+    """Count the messages and bytes sent in the first ``rounds`` rounds of training."""
+    if isinstance(setup.config.trainer, EventTrainer):
+        each = [
+            (len(period.messages), sum(sent.nbytes for sent in period.messages))
+            for period in plan_rounds(setup, rounds)
+        ]
+    else:
+        size = HEADER_BYTES + message_bytes(setup.config, setup.model.size)
+        each = [
+            (count, count * size)
+            for count in _synchronous_message_counts(setup, rounds)
+        ]
+        if each and is_closed_form(setup.config, 0):
+            log = log_closed_form_round(setup).log
+            each[0] = len(log), log.nbytes
+    messages, nbytes = np.array(each, dtype=np.int64).reshape(-1, 2).cumsum(axis=0).T
+    return Traffic(rounds=np.arange(1, rounds + 1), messages=messages, bytes=nbytes)
+
+
+def _synchronous_message_counts(setup: EngineSetup, rounds: int) -> Iterator[int]:
+    """Yield each round's message count: one per edge whose ends are both up."""
+    networks = trainer_mixing_topologies(setup.config.trainer, setup.schedule)
+    plan, last, up = setup.config.faults, None, np.ones(networks.n, dtype=np.bool_)
+    draws = FaultRealization.of(plan, networks, setup.rng)
+    for t in range(rounds):
+        topology = networks.at(t)
+        if plan:
+            up = draws.at(t).up
+        if topology.server:
+            yield 2 * int(up[topology.members].sum())
+            continue
+        if topology is not last:
+            last, links = topology, gossip_messages(topology)
+        yield int((up[links.sources] & up[links.targets]).sum())

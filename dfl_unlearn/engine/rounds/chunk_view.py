@@ -1,0 +1,147 @@
+"""A trainer's view of a chunk of peers: their state and their local work."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.arrays import index_to_slice, put_rows, take_rows
+from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
+from dfl_unlearn.engine.device import to_device
+from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.optimizer_options import optimizer_state_names
+from dfl_unlearn.engine.trainers.interface import Report, Rows
+
+Index = NDArray[np.int64]
+
+
+def torch_optimizer_state_names(local: LocalSteps) -> dict[str, bool]:
+    """Return the state names of a torch optimizer; see ``optimizer_state_names``."""
+    return optimizer_state_names(
+        local.optimizer, local.optimizer_options, local.weight_decay
+    )
+
+
+def local_step_state_names(local: LocalSteps) -> tuple[str, ...]:
+    """Return the names of the optimizer state that local steps update."""
+    momentum = ("momentum",) if local.momentum > 0 else ()
+    return (*momentum, *torch_optimizer_state_names(local))
+
+
+@contextmanager
+def restoring_idle_rows(arrays: Iterable[Tensor], idle: Index | None) -> Iterator[None]:
+    """Undo all changes to the rows of peers that are idle in this round.
+
+    The entire chunk is always computed, so tensor shapes never change.
+    """
+    if idle is None:
+        yield
+        return
+    which = torch.from_numpy(idle)
+    saved = [(rows, rows[which]) for rows in arrays]
+    yield
+    for rows, values in saved:
+        rows[which] = values
+
+
+class ChunkRows:
+    """A chunk's state by name: views if its rows are contiguous, else copies."""
+
+    def __init__(
+        self,
+        state: dict[str, Tensor],
+        kept: dict[str, Tensor],
+        places: Index,
+        chunk: Index,
+    ) -> None:
+        """Index the held rows of mixed tensors and the local rows of the others."""
+        self._state, self._kept = state, kept
+        self._places, self._chunk = places, chunk
+        self._taken: dict[str, Tensor] = {}
+
+    def __getitem__(self, name: str) -> Tensor:
+        """Return ``params`` or a slot."""
+        if name not in self._taken:
+            whole, index = self._locate(name)
+            together = index_to_slice(index)
+            if together is not None:
+                self._taken[name] = whole[together]
+            elif whole.device.type == "cpu":
+                self._taken[name] = take_rows(whole, index)
+            else:
+                self._taken[name] = whole[to_device(index, whole.device)]
+        return self._taken[name]
+
+    def write_back(self) -> None:
+        """Write any copied rows back to the state."""
+        for name, rows in self._taken.items():
+            whole, index = self._locate(name)
+            if index_to_slice(index) is not None:
+                continue
+            if whole.device.type == "cpu":
+                put_rows(whole, index, rows)
+            else:
+                whole[to_device(index, whole.device)] = rows
+
+    def _locate(self, name: str) -> tuple[Tensor, Index]:
+        if name in self._state:
+            return self._state[name], self._places[self._chunk]
+        return self._kept[name], self._chunk
+
+
+@dataclass(frozen=True)
+class ChunkExecutor:
+    """The local work of one chunk; implements ``ChunkWork``.
+
+    ``work`` covers the entire shard, and ``chunk`` holds shard-local peer indices. The
+    work of the peers at the positions ``idle`` of the chunk is discarded.
+    """
+
+    work: LocalWork
+    chunk: Index
+    idle: Index | None = None
+
+    @property
+    def config(self) -> SimulationConfig:
+        """The run's settings."""
+        return self.work.config
+
+    @property
+    def peers(self) -> Index:
+        """The peers' global indices."""
+        return self.work.numbers(self.chunk)
+
+    def draws(self, t: int, draw: int = 0) -> list[np.random.Generator]:
+        """Return every peer's random generator for a round."""
+        return self.work.draws(t, self.chunk, draw)
+
+    def steps(self, t: int, params: Tensor, rows: Rows) -> Report:
+        """Take the local steps of round t in place."""
+        local = self.config.local
+        state = {name: rows[name] for name in local_step_state_names(local)}
+        with restoring_idle_rows((params, *state.values()), self.idle):
+            if torch_optimizer_state_names(local):
+                told = self.work.torch_optimizer_round(t, self.chunk, params, state)
+            else:
+                told = self.work.round(t, self.chunk, params, state.get("momentum"))
+        return Report(*told)
+
+    def gradient(self, t: int, params: Tensor) -> tuple[Tensor, Report]:
+        """Return the gradients of the objectives on the batch of round t."""
+        gradient, loss, norms = self.work.gradient(t, self.chunk, params)
+        if self.idle is not None:
+            gradient[torch.from_numpy(self.idle)] = 0.0
+        return gradient, Report(loss, norms)
+
+    def dp_sgd_step(self, t: int, params: Tensor) -> Report:
+        """Take the private step of round t in place."""
+        with restoring_idle_rows((params,), self.idle):
+            return Report(*self.work.dp_sgd_round(t, self.chunk, params))
+
+    def rate(self, t: int) -> float:
+        """Return the learning rate of round t."""
+        return self.config.local.rate(t, self.config.rounds)

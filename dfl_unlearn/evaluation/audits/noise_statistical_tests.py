@@ -1,0 +1,129 @@
+r"""Statistical checks of the size and independence of released noise.
+
+After a near-exact correction the true shift is about 0 and any noise hides it, so a
+distinguisher cannot detect that half the noise is missing. These checks measure the
+noise itself. The sample standard deviation of k normal values has relative error
+:math:`1/\sqrt{2k}`, so with 6,100 values or more, correct noise is within 3 % with
+probability 99.9 %.
+"""
+
+import math
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import InvalidArgumentError, NumericalError
+
+TOLERANCE = 0.03
+"""Largest relative difference between measured and claimed noise std."""
+
+ENOUGH = 6100
+"""Sample size at which correct noise passes ``TOLERANCE`` with probability 99.9 %."""
+
+
+def measured_std(samples: ArrayLike) -> NDArray[np.float64]:
+    """Return the standard deviation over replicas, pooled over coordinates.
+
+    Args:
+        samples: One release per replica and source, shape ``(n, ..., p)``, n at least
+            2; a source is e.g. a peer. Each coordinate varies around its own mean.
+
+    Returns:
+        Square root of the mean unbiased variance, shape ``(...,)``.
+
+    Example:
+        >>> float(measured_std([[0.0, 5.0], [2.0, 7.0]]))
+        1.4142135623730951
+    """
+    values = _validated_samples(samples)
+    return np.asarray(np.sqrt(values.var(axis=0, ddof=1).mean(axis=-1)))
+
+
+def degrees_of_freedom(samples: ArrayLike) -> int:
+    """Return the degrees of freedom of one measured standard deviation.
+
+    For shape ``(n, ..., p)`` this is ``(n - 1) * p``: each coordinate's mean costs one.
+    """
+    values = _validated_samples(samples)
+    return int((len(values) - 1) * values.shape[-1])
+
+
+def largest_correlation(samples: ArrayLike) -> float:
+    """Return the largest absolute correlation between two noise sources.
+
+    ``samples`` has shape ``(n, K, p)``, with at least 2 replicas and 2 sources (peers,
+    or successive releases of one peer). The result is 1 if a source is constant.
+    """
+    values = _validated_samples(samples)
+    if values.ndim != 3 or values.shape[1] < 2:
+        raise InvalidArgumentError(
+            "samples: must have shape (replicas, sources, coordinates) with at least "
+            f"two sources, got {values.shape}"
+        )
+    centred = values - values.mean(axis=0)
+    rows = centred.transpose(1, 0, 2).reshape(values.shape[1], -1)
+    norms = np.linalg.norm(rows, axis=1)
+    if (norms == 0).any():
+        return 1.0
+    rows = rows / norms[:, None]
+    alike = np.abs(rows @ rows.T)
+    np.fill_diagonal(alike, 0.0)
+    return min(1.0, float(alike.max()))
+
+
+def chance_correlation_threshold(numbers: int, sources: int, gamma: float) -> float:
+    r"""Return the correlation that independent sources exceed with probability gamma.
+
+    Uses Fisher's transform :math:`\tanh(z / \sqrt{k - 2})`, with the normal quantile z
+    Bonferroni-corrected over all pairs of sources. k is ``numbers``, at least 4 (see
+    ``degrees_of_freedom``); the approximation is good from a few hundred on.
+    """
+    from scipy.special import ndtri
+
+    validate.integer(at_least=4, numbers=numbers)
+    validate.integer(at_least=2, sources=sources)
+    validate.number(above=0, below=1, gamma=gamma)
+    pairs = sources * (sources - 1) / 2
+    return math.tanh(-float(ndtri(gamma / (2 * pairs))) / math.sqrt(numbers - 2))
+
+
+def mean_distance_and_noise_part(
+    reference: ArrayLike, unlearned: ArrayLike, noise_std: float, gamma: float
+) -> tuple[float, float]:
+    r"""Return the distance between the two sample means and the part due to noise.
+
+    The releases have shapes ``(n0, p)`` and ``(n1, p)``. The second result is the slack
+    :math:`\sigma\sqrt{(1/n_0 + 1/n_1)\,q}`, with the ``1 - gamma`` quantile q of the
+    chi-square distribution with p degrees of freedom. With confidence ``1 - gamma``,
+    the true shift is at least the distance minus the slack.
+    """
+    from scipy.special import chdtri
+
+    validate.number(at_least=0, noise_std=noise_std)
+    validate.number(above=0, below=1, gamma=gamma)
+    worlds = [_validated_samples(given) for given in (reference, unlearned)]
+    if any(w.ndim != 2 for w in worlds) or worlds[0].shape[1] != worlds[1].shape[1]:
+        raise InvalidArgumentError(
+            "reference and unlearned: must have shapes (n0, p) and (n1, p), got "
+            f"{worlds[0].shape} and {worlds[1].shape}"
+        )
+    shift = float(np.linalg.norm(worlds[1].mean(axis=0) - worlds[0].mean(axis=0)))
+    spread = sum(1 / len(world) for world in worlds)
+    quantile = float(chdtri(worlds[0].shape[1], gamma))
+    return shift, noise_std * math.sqrt(spread * quantile)
+
+
+def _validated_samples(given: ArrayLike) -> NDArray[np.float64]:
+    values = np.asarray(given, dtype=np.float64)
+    if values.ndim < 2 or len(values) < 2 or not values.size:
+        raise InvalidArgumentError(
+            "samples: must be at least two replicas of at least one number, got shape "
+            f"{values.shape}"
+        )
+    if not np.isfinite(values).all():
+        raise NumericalError(
+            f"samples: must be finite, got {int((~np.isfinite(values)).sum())} numbers "
+            "that are not"
+        )
+    return values

@@ -1,0 +1,155 @@
+"""Membership inference on the model's internal representations.
+
+Attack (e), as used in the tables of ManiF-SMC [code: wwq5-code/ManiF]. An MLP is fitted
+once to the *original* model's representations of retain and test samples, and then
+classifies the forget set under the original, unlearned and retrained model.
+
+The attack is fixed before unlearning, so any shift of the representations changes its
+score: it measures movement more than forgetting. A high value is not a success. The
+ideal is the retrained model's value, which is itself unreliable if retraining ends in a
+different representation space: 0.00 to 0.98 over three seeds for class unlearning on
+digits.
+
+Deviations from the published code: each class has equally many retain and test samples,
+so that an entirely unlearned class carries no signal; representations are standardized;
+the number of steps stays the same with fewer samples.
+"""
+
+import warnings
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.metrics import measures, metrics
+from dfl_unlearn.evaluation.nonmembers import ROWS
+from dfl_unlearn.evaluation.tables.metric_table import WORLDS
+from dfl_unlearn.evaluation.view import EvaluationView
+
+HIDDEN = 64
+"""Width of the attack's hidden layer."""
+BATCH = 16
+SAMPLES = 10_000
+"""Number of samples processed while fitting the attack, repetitions included."""
+
+_CHUNK_ROWS = 1024
+
+
+@metrics.register("mia-representation")
+@measures(set="forget", default=False)
+def mia_representation(view: EvaluationView) -> Tensor:
+    """Representation-based MIA: fraction of the forget set called non-members.
+
+    Attack (e), fitted to each peer's original model, which must expose features. The
+    ideal is the retrained model's value, neither 0 nor 1.
+    """
+    view.at(view.world).state  # noqa: B018 - fail early without a reference
+    shares = view.cache.get(("mia-representation",), lambda: _nonmember_fractions(view))
+    return shares[WORLDS.index(view.world)].clone()
+
+
+def sample_attack_training_data(
+    view: EvaluationView,
+) -> tuple[TensorBatch, TensorBatch]:
+    """Sample the attack's training data: equally many retain and test samples.
+
+    The counts match within each class (a regression has one class) and total at most
+    about ``ROWS`` per side. They are sampled once per request, for all peers.
+    """
+    inside, outside = view.rows("retain"), view.rows("test")
+    members, others = _class_labels(inside), _class_labels(outside)
+    shared = np.intersect1d(members, others)
+    if not len(shared):
+        raise MissingInputError(
+            "test: must have samples of a retained class to fit an attack to, got "
+            "none; add such test samples to the data, or leave mia-representation out"
+        )
+    counts = np.array([min((members == c).sum(), (others == c).sum()) for c in shared])
+    if counts.sum() > ROWS:
+        counts = np.maximum(1, counts * ROWS // counts.sum())
+    rng = view.outcome.run.rng.numpy(
+        "attack", who="representation", request=view.request.request_id
+    )
+
+    def drawn(batch: TensorBatch, classes: NDArray[np.int64]) -> TensorBatch:
+        parts = [
+            rng.choice(np.flatnonzero(classes == c), count, replace=False)
+            for c, count in zip(shared, counts, strict=True)
+        ]
+        index = torch.from_numpy(np.concatenate(parts))
+        return TensorBatch(batch.inputs[index], batch.labels[index])
+
+    return drawn(inside, members), drawn(outside, others)
+
+
+def _class_labels(batch: TensorBatch) -> NDArray[np.int64]:
+    """Return the labels; zeros in a regression, which has one class."""
+    labels = torch.zeros_like(batch.labels) if batch.is_regression else batch.labels
+    classes: NDArray[np.int64] = labels.long().numpy()
+    return classes
+
+
+def _nonmember_fractions(view: EvaluationView) -> Tensor:
+    """Return the fractions called non-members, shape ``(worlds, N)``."""
+    inside, outside = sample_attack_training_data(view)
+    forgotten = view.rows("forget")
+    states = {"before": view.before, "after": view.after, "reference": view.reference}
+    shares = torch.full((len(WORLDS), view.n), torch.nan, dtype=torch.float64)
+    for peer in range(view.n):
+        original = view.before.params[peer]
+        number = peer if view.peer is None else view.peer  # same seed in either view
+        attack = _fit_membership_classifier(
+            _representations(view, original, inside),
+            _representations(view, original, outside),
+            view.outcome.run.rng.numpy(
+                "attack",
+                who="representation",
+                request=view.request.request_id,
+                draw=1 + number,
+            ),
+        )
+        for place, world in enumerate(WORLDS):
+            state = states[world]
+            if state is not None:
+                seen = _representations(view, state.params[peer], forgotten)
+                shares[place, peer] = 1 - float(attack.predict(seen).mean())
+    return shares
+
+
+def _fit_membership_classifier(
+    members: NDArray[np.float64],
+    others: NDArray[np.float64],
+    rng: np.random.Generator,
+) -> Any:
+    """Fit a classifier that predicts 1 for members."""
+    from sklearn.neural_network import MLPClassifier
+    from sklearn.pipeline import make_pipeline
+    from sklearn.preprocessing import StandardScaler
+
+    rows = np.concatenate([members, others])
+    labels = np.repeat([1, 0], [len(members), len(others)])
+    network = MLPClassifier(
+        hidden_layer_sizes=(HIDDEN,),
+        batch_size=min(BATCH, len(rows)),
+        learning_rate_init=5e-4,
+        max_iter=max(1, round(SAMPLES / len(rows))),
+        random_state=int(rng.integers(2**31)),
+    )
+    attack = make_pipeline(StandardScaler(), network)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # it stops after a fixed number of epochs
+        return attack.fit(rows, labels)
+
+
+@torch.no_grad()
+def _representations(
+    view: EvaluationView, params: Tensor, batch: TensorBatch
+) -> NDArray[np.float64]:
+    """Return one model's representations of a batch, shape ``(B, d)``."""
+    parts = [view.model.features(params, x) for x in batch.inputs.split(_CHUNK_ROWS)]
+    found: NDArray[np.float64] = torch.cat(parts).double().cpu().numpy()
+    return found

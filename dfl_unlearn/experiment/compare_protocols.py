@@ -1,0 +1,278 @@
+"""``compare``: run several unlearning protocols on one request and tabulate them."""
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.callbacks import DelayedStatusWriter
+from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
+from dfl_unlearn.evaluation.metrics import metrics as registered
+from dfl_unlearn.experiment.run_unlearning import Refusal, try_protocols_on_requests
+from dfl_unlearn.reporting.results.protocol_comparison import (
+    ComparisonTable,
+    Row,
+    comparison_tables,
+)
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.terminal import table_cells, table_lines
+from dfl_unlearn.unlearning.arguments import (
+    ambiguous_peer_warnings,
+    as_protocol_instance,
+    as_request_list,
+    require_trained_run,
+)
+from dfl_unlearn.unlearning.attempt_identity import protocol_settings_json
+from dfl_unlearn.unlearning.checks import check_before_training
+from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
+
+Named = UnlearningProtocol | type[UnlearningProtocol] | str
+USUAL = ("newton-fisher", "rr-du", "fine-tune", "retrain")
+_COSTS = {
+    "gradients": "gradient_evaluations",
+    "messages": "messages",
+    "bytes": "payload_bytes",
+    "seconds": "wall_seconds",
+    "simulated-seconds": "simulated_seconds",
+    "computing-peers": "computing_peers",
+}
+_PREPARATION = ("gradients", "bytes", "simulated-seconds")
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class ProtocolComparison(ResultsView):
+    """The result of ``compare``: print it, or export a frame, figure or HTML report.
+
+    ``comparison["rr-du"]`` is that protocol's outcome, with its models and certificate.
+
+    Attributes:
+        run: The trained run, unchanged.
+        outcomes: One per protocol that executed the request, in the order given.
+        refusals: The protocols that rejected the request, each with its reason.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> result = compare(run, ForgetRequest.whole_peer(1), ["retrain"])
+        >>> result["retrain"].certificate.status
+        'exact'
+    """
+
+    refusals: tuple[Refusal, ...] = ()
+
+    @cached_property
+    def _comparison_table(self) -> ComparisonTable:
+        return comparison_tables(self)[0]
+
+    @property
+    def headline(self) -> str:
+        """One sentence on what was forgotten and with what effect."""
+        return self._comparison_table.headline
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """The notes below the table, e.g. that training had not converged."""
+        return self._comparison_table.notes
+
+    def __getitem__(self, name: str) -> Outcome:
+        """Return the outcome of a protocol by its name in the table."""
+        if name in self.labels:
+            return self.outcomes[self.labels.index(name)]
+        for refusal in self.refusals:
+            if refusal.protocol == name:
+                raise refusal.error
+        raise UnknownNameError(
+            f"name: must be one of {', '.join(map(repr, self.labels))}, got "
+            f"{validate.safe_repr(name)}; all outcomes are in .outcomes"
+        )
+
+    def to_frame(self) -> "pd.DataFrame":
+        """Return the table with rows ``before``, ``retrained`` and one per protocol.
+
+        Returns:
+            A new frame indexed by ``protocol``. Each metric has a column of its name,
+            with the mean over the peers (accuracies as fractions). Then come
+            ``gradients``, ``messages``, ``bytes``, ``seconds``, ``simulated-seconds``,
+            ``computing-peers``, ``claim`` (the certificate's status), ``epsilon``,
+            ``delta``, ``scope`` and ``status``; NaN or "" where they do not apply.
+            ``preparation-gradients``, ``preparation-bytes`` and
+            ``preparation-simulated-seconds`` follow if a protocol needs precomputation,
+            which its other costs exclude.
+        """
+        import pandas as pd
+
+        side = self._comparison_table
+        records = [
+            {"protocol": row.name}
+            | {c.metric: row.scores.get(c.metric, math.nan) for c in side.columns}
+            | _cost_and_certificate_columns(row)
+            for row in side.rows
+        ]
+        frame = pd.DataFrame(records).set_index("protocol")
+        numbers = ("computing-peers", "epsilon", "delta")
+        return frame.astype(dict.fromkeys(numbers, "float64"))
+
+    def plot(self, path: str | Path | None = None, **options: Any) -> "PaperFigure":
+        """Draw the table as a figure.
+
+        Args:
+            path: A ``.pdf``, ``.svg`` or ``.png`` file to save it to, or None.
+            **options: Passed to ``plot``, e.g. ``size="column"``.
+
+        Returns:
+            The figure.
+        """
+        from dfl_unlearn.reporting.plots import plot
+
+        figure = plot(self, "comparison", **options)
+        if path is not None:
+            figure.save(path)
+        return figure
+
+    def write_report(self, path: str | Path) -> Path:
+        """Write an HTML report with table, influence and certificates to ``path``."""
+        from dfl_unlearn.reporting.report import write_report
+
+        return write_report(self, path)
+
+    def __repr__(self) -> str:
+        """Return headline, table and notes."""
+        return "\n".join(table_lines(self._comparison_table))
+
+    def _repr_html_(self) -> str:
+        """Return headline, table and notes as HTML for notebooks."""
+        head, *rows = table_cells(self._comparison_table)
+        table = h.table(self.headline, head, rows, range(1, len(head) - 1))
+        return str(h.join(table, h.bullet_list(self.notes)))
+
+
+def compare(
+    run: TrainedRun,
+    request: ForgetRequest,
+    protocols: Iterable[Named] | Named = USUAL,
+    *,
+    metrics: Iterable[str] | str = (),
+    reference: bool = True,
+    execution: ExecutionConfig | None = None,
+) -> ProtocolComparison:
+    """Apply several unlearning protocols to one forget request and compare them.
+
+    Every protocol starts from the same run, which is not modified, and no file is
+    written. A protocol that rejects the request is listed below the table; if all
+    reject it, the first error is raised.
+
+    Args:
+        run: The trained run.
+        request: The data to forget.
+        protocols: Registered names, or protocol instances with custom settings.
+        metrics: Registered metrics to show in addition to the default ones.
+        reference: Whether to retrain once without the forget set, for the row
+            ``retrained``. If the ``retrain`` protocol gives the same result, only its
+            row is displayed; ``to_frame`` has both.
+        execution: Execution settings; they affect only the speed of retraining and the
+            progress display. None prints progress to standard error once the work takes
+            more than a few seconds.
+
+    Returns:
+        The comparison.
+
+    Raises:
+        InvalidArgumentError: If there are several requests, no protocol, or the same
+            protocol twice.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
+        >>> data = PeerData.load("gaussian-classes", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=20)
+        >>> result = compare(run, ForgetRequest.whole_peer(1), ["newton-fisher"])
+        >>> list(result.to_frame().index)
+        ['before', 'retrained', 'newton-fisher']
+    """
+    run = require_trained_run(run, request)
+    asked, chosen = as_request_list(request), _resolve_protocols(protocols)
+    if len(asked) != 1:
+        raise InvalidArgumentError(
+            f"request: must be one, got {len(asked)}; call compare for each"
+        )
+    more = (metrics,) if isinstance(metrics, str) else tuple(metrics)
+    for name in more:
+        registered.get(name)
+    execution = ExecutionConfig(progress=True) if execution is None else execution
+    validate.of_type(ExecutionConfig, execution=execution)
+    validate.of_type(bool, reference=reference)
+    one = asked[0].numbered(run.topology.labels).resolve(run.data)
+    one = replace(one, request_id=one.request_id or f"r{run.requests}")
+    parts = run.topology, run.model, run.data.num_classes
+    for protocol in chosen:
+        check_before_training(run.config, one, protocol, label_of(protocol), *parts)
+    outcomes, refusals = try_protocols_on_requests(
+        run,
+        [one],
+        chosen,
+        reference=reference,
+        execution=execution,
+        tell=DelayedStatusWriter() if execution.progress else lambda line: None,
+        keep=False,
+    )
+    if not outcomes:
+        raise refusals[0].error
+    return ProtocolComparison(
+        run=run,
+        outcomes=tuple(outcomes),
+        refusals=tuple(refusals),
+        shown_metrics=more,
+        remarks=(
+            *ambiguous_peer_warnings(asked[0], run.topology.labels),
+            *(f"{r.protocol} rejected the request: {r.error}" for r in refusals),
+        ),
+    )
+
+
+def _resolve_protocols(given: Iterable[Named] | Named) -> list[UnlearningProtocol]:
+    if isinstance(given, str) or not isinstance(given, Iterable):
+        given = [given]
+    chosen = [as_protocol_instance(each) for each in given]
+    if not chosen:
+        raise InvalidArgumentError(
+            f"protocols: must name at least one, got none; e.g. {list(USUAL)}"
+        )
+    counts = Counter(
+        (label_of(each), str(protocol_settings_json(each))) for each in chosen
+    )
+    (name, _), times = counts.most_common(1)[0]
+    if times > 1:
+        raise InvalidArgumentError(
+            f"protocols: must differ, got {name} {times} times with the same settings; "
+            "name it once"
+        )
+    return chosen
+
+
+def _cost_and_certificate_columns(row: Row) -> dict[str, Any]:
+    certificate = None if row.outcome is None else row.outcome.certificate
+    prepared = None if row.outcome is None else row.outcome.preparation
+    return {key: getattr(row.cost, name, math.nan) for key, name in _COSTS.items()} | {
+        "claim": row.status,
+        "epsilon": getattr(certificate, "epsilon", None),
+        "delta": getattr(certificate, "delta", None),
+        "scope": getattr(certificate, "scope", ""),
+        "status": getattr(row.outcome, "status", ""),
+        **{
+            f"preparation-{key}": getattr(prepared, _COSTS[key])
+            for key in (_PREPARATION if prepared else ())
+        },
+    }

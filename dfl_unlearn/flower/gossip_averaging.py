@@ -1,0 +1,159 @@
+"""The peers' models in a Flower run, and gossip averaging between neighbours."""
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
+from dfl_unlearn.engine.training.memory_estimate import MemoryComponent, MemoryEstimate
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.flower.array_layout import ArrayLayout, Arrays
+from dfl_unlearn.flower.client_calls import Figures
+from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.input_conversion import as_topology
+from dfl_unlearn.topology.time_varying.base import ChangingNetwork
+
+Rows = NDArray[np.floating[Any]]
+DEFAULT_PEERS = 8
+_COPIES = 4  # copies of all models: sent, trained, replied and mixed
+
+
+def resolve_schedule(
+    given: Any,
+    peers: int | None,
+    *,
+    seed: int = 0,
+    parameters: Mapping[str, Any] | None = None,
+) -> TopologySchedule:
+    """Return the topology schedule; ``parameters`` apply to a name or a file."""
+    if peers is not None:
+        validate.integer(peers=peers, at_least=1)
+    found: TopologySchedule
+    if parameters and isinstance(given, str | os.PathLike):
+        found = load_topology(given, **{"n": peers, **parameters})
+    elif isinstance(given, ChangingNetwork):  # size, edges and seed may be unset
+        anybody = load_topology("complete", n=given.n or peers or DEFAULT_PEERS)
+        found = given.fitted(anybody, seed)
+    elif hasattr(given, "connected_within"):
+        found = given
+    else:
+        try:
+            found = as_topology(given, n=peers)
+        except InvalidArgumentError as error:
+            if not str(error).startswith("n: "):  # ``n`` is called ``peers`` here
+                raise
+            raise type(error)(f"peers of {given!r}{str(error)[1:]}") from None
+    if peers not in (None, found.n):
+        raise InvalidArgumentError(
+            f"topology: must have {peers} peers, got {found.n}; give a name such as "
+            "'ring', which fits any number"
+        )
+    if found.stochastic == "column":
+        raise UnsupportedRequestError(
+            "topology: must have weights that sum to one at each receiver, got column "
+            "stochastic ones; use the mixing rule 'metropolis-hastings'"
+        )
+    return found
+
+
+class PeerModels:
+    """All peers' models as rows, plus local updates that are not yet mixed.
+
+    Attributes:
+        layout: Position of each array in a row.
+        rows: Shape ``(N, P)``; replaced by a new array whenever a model changes.
+        counters: Each peer's integer arrays.
+        rounds: Number of completed gossip rounds.
+    """
+
+    def __init__(self, start: ArrayRecord, schedule: TopologySchedule) -> None:
+        """Give every peer the same model."""
+        self.layout, self._schedule = ArrayLayout.of(start), schedule
+        row, counters = self.layout.read(start, "the server")
+        need = MemoryComponent(
+            name="models",
+            nbytes=_COPIES * schedule.n * row.nbytes,
+            remedy="fewer peers",
+        )
+        what = f"{schedule.n} peers x {row.size} parameters"
+        MemoryEstimate(what=what, held=0, parts=(need,)).check()
+        self.rows: Rows = np.tile(row, (schedule.n, 1))
+        self.counters = [counters] * schedule.n
+        self.rounds = 0
+        self._local = np.empty_like(self.rows)
+        self._trained: dict[int, Arrays] = {}  # counters of the peers that trained
+
+    def arrays(self, peer: int) -> ArrayRecord:
+        """Return one peer's model."""
+        return self.layout.record(self.rows[peer], self.counters[peer])
+
+    def mean(self) -> ArrayRecord:
+        """Return the mean of all models, with the counters of the first."""
+        return self.layout.record(self.rows.mean(axis=0), self.counters[0])
+
+    def receive(self, peer: int, arrays: ArrayRecord) -> Rows:
+        """Store a peer's trained model; the row is valid until the next round."""
+        sender = f"peer {peer} in round {self.rounds + 1}"
+        row, counters = self.layout.read(arrays, sender, out=self._local[peer])
+        self._trained[peer] = counters
+        return row
+
+    def discard_local_updates(self) -> None:
+        """Discard the local updates since the last mixing."""
+        self._trained = {}
+
+    def apply_without_averaging(self) -> None:
+        """Apply the local updates without averaging."""
+        self.rows = self._trained_or_current_rows().copy()
+
+    def gossip(
+        self, *, form: str = "atc", weights: Mapping[int, float] | None = None
+    ) -> None:
+        """End a round. A peer that did not train relays its current model.
+
+        Args:
+            form: ``atc`` averages the trained models; ``cta`` averages the previous
+                models and adds each peer's local update.
+            weights: n_i of the peers that trained. An update is then scaled by N n_i /
+                sum(n), so that the mean model moves as FedAvg's model does.
+        """
+        before, n = self.rows, len(self.rows)
+        local = self._trained_or_current_rows()
+        if weights and (total := sum(weights.values())) > 0:
+            local = local.copy()
+            for peer, weight in weights.items():
+                local[peer] += (n * weight / total - 1) * (local[peer] - before[peer])
+        sent = torch.from_numpy(local if form == "atc" else before)
+        matrix = as_csr(self._schedule.at(self.rounds).weights, sent.dtype)
+        mixed = torch.from_numpy(np.empty_like(before))
+        self.rows = mix(sent, matrix, out=mixed).numpy()
+        if form == "cta":
+            self.rows += local - before
+        self.rounds += 1
+
+    def _trained_or_current_rows(self) -> Rows:
+        """Return the trained rows, and the current rows of peers that did not train."""
+        for peer, row in enumerate(self.rows):
+            if peer in self._trained:
+                self.counters[peer] = self._trained.pop(peer)
+            else:
+                self._local[peer] = row
+        return self._local
+
+
+def read_update_weights(told: Mapping[int, Figures], key: str) -> dict[int, float]:
+    """Return each peer's update weight, read from its metric ``key``."""
+    for peer, figures in told.items():
+        if not 0 <= figures.get(key, -1) < np.inf:
+            raise InvalidArgumentError(
+                f"app: must report {key!r} >= 0 as its weight, got "
+                f"{figures.get(key, 'none')} from peer {peer}; add it to the metrics"
+            )
+    return {peer: told[peer][key] for peer in sorted(told)}

@@ -1,0 +1,102 @@
+"""Causal language models from a folder or the model hub."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from torch import nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import DependencyError, InputFileError, MissingDataError
+from dfl_unlearn.language.dependencies import check_installed
+from dfl_unlearn.language.texts import Encoder
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelSpec:
+    """The location of a pretrained language model.
+
+    Attributes:
+        source: ``path`` for a local folder; ``hub`` for the model hub, the only source
+            that accesses the internet.
+        name: The folder, or the model's id.
+        dtype: dtype of the frozen weights.
+    """
+
+    source: Literal["path", "hub"] = "path"
+    name: str
+    dtype: Literal["float32", "bfloat16"] = "float32"
+
+    def __post_init__(self) -> None:
+        """Check the fields."""
+        validate.one_of(("path", "hub"), source=self.source)
+        validate.one_of(("float32", "bfloat16"), dtype=self.dtype)
+
+
+def load_network(spec: ModelSpec) -> tuple[nn.Module, Encoder]:
+    """Return the module and encoder that ``LanguageModel`` and ``LoraModel`` take.
+
+    Weights are read only from safetensors, and no code from the model is run.
+
+    Raises:
+        MissingDataError: If the folder does not exist.
+        DependencyError: If transformers is not installed.
+    """
+    check_installed("transformers", "tokenizers")
+    from transformers import AutoModelForCausalLM
+
+    network, tokenizer = load_with(AutoModelForCausalLM, spec)
+    return network, Encoder(tokenizer, chat=bool(tokenizer.chat_template))
+
+
+def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
+    """Return a model, loaded by the ``AutoModelFor...`` ``kind``, and its tokenizer.
+
+    Raises:
+        InputFileError: If one of them cannot be loaded.
+        DependencyError: If the tokenizer needs a library that is not installed.
+    """
+    from safetensors import SafetensorError
+    from transformers import AutoTokenizer
+
+    local, dtype = origin(spec), getattr(torch, spec.dtype)
+    try:
+        network = kind.from_pretrained(
+            spec.name, use_safetensors=True, dtype=dtype, **local
+        )
+        return network, AutoTokenizer.from_pretrained(spec.name, **local)
+    except ImportError as error:
+        raise DependencyError(
+            f"name: must need no other library, got {validate.safe_repr(spec.name)}: "
+            f"{_start_of_error_message(error)}; install it"
+        ) from error
+    except (OSError, ValueError, KeyError, SafetensorError) as error:
+        raise InputFileError(
+            f"name: must be a model for {kind.__name__} with weights as safetensors "
+            f"and a tokenizer, got {validate.safe_repr(spec.name)}: "
+            f"{_start_of_error_message(error)}; save both there with save_pretrained, "
+            "or name another model"
+        ) from error
+
+
+def _start_of_error_message(error: Exception) -> str:
+    """Return the beginning of another library's message."""
+    lines = str(error).strip().splitlines() or [type(error).__name__]
+    return validate.strip_control_chars(lines[0]).rstrip(".")[:160]
+
+
+def origin(spec: ModelSpec) -> dict[str, bool]:
+    """Return the ``from_pretrained`` arguments for a model's location.
+
+    They forbid remote code, and downloads unless the source is ``hub``.
+
+    Raises:
+        MissingDataError: If the folder does not exist.
+    """
+    if spec.source == "path" and not (Path(spec.name) / "config.json").is_file():
+        raise MissingDataError(
+            f"name: must be a folder with config.json, got {spec.name}; save a model "
+            "there with LanguageModel.save or save_pretrained, or use source='hub'"
+        )
+    return {"local_files_only": spec.source == "path", "trust_remote_code": False}

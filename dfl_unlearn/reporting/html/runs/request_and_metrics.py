@@ -1,0 +1,120 @@
+"""Report sections on the forget request and on all measured metrics."""
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.evaluation.tables.metric_table import Summary
+from dfl_unlearn.reporting.html import glossary, text_formatting
+from dfl_unlearn.reporting.results.run_view import ResultsView
+
+_COSTS = "cost-"  # shown in the protocols' cost table instead
+_DEPARTURES = {
+    "relay": "the peer stays in the network and relays the models of others",
+    "leave": "the peer has left the network and its edges are removed",
+}
+
+
+def request_section(view: ResultsView) -> Html:
+    """Return the section that describes each request and its retrained reference."""
+    if not view.outcomes:
+        return Html()
+    parts = []
+    shown = set()
+    for outcome in view.outcomes:
+        request = outcome.request
+        if request in shown:
+            continue
+        shown.add(request)
+        if request.is_nothing:
+            parts.append(h.tag("p", "No request: the models are unchanged."))
+            continue
+        size, held = request.size(view.run.data), view.run.data.retained
+        owned = int(held[list(request.peers)].sum())
+        facts: list[tuple[str, object]] = [
+            ("Request", request.request_id),
+            ("Forget", text_formatting.describe_forget_set(outcome)),
+            (
+                "Samples",
+                f"{size:,} of the {owned:,} stored there ({100 * size / owned:.1f} %)",
+            ),
+            ("Requester", _describe_requester(view, request)),
+            (
+                "Compared with",
+                "retraining on the retain set, each peer's loss averaged over "
+                + (
+                    "its remaining samples"
+                    if request.normalization == "local_mean"
+                    else "its original number of samples"
+                ),
+            ),
+        ]
+        if request.kind == "peer":
+            facts.append(("Afterwards", _DEPARTURES[request.departure]))
+        if request.coalesced:
+            facts.append(
+                (
+                    "Coalesced",
+                    f"{len(request.coalesced)} requests as one: "
+                    + text_formatting.abbreviate_names(request.coalesced),
+                )
+            )
+        if request.adaptive:
+            facts.append(("Chosen", "after seeing released models"))
+        if request.reason:
+            facts.append(("Reason", request.reason))
+        parts.append(h.description_list(facts))
+    names = ", ".join(view.labels)
+    return h.section("Forget request", *parts, h.tag("p", f"Protocols: {names}."))
+
+
+def _describe_requester(view: ResultsView, request: ForgetRequest) -> str:
+    many, n, who = len(request.peers), view.topology.n, view.called(request.requester)
+    if many == 1:
+        return f"{who} of {n}"
+    return f"{many} of {n} peers; influence figures start with {who}"
+
+
+def before_after_metrics_section(view: ResultsView) -> Html:
+    """Return the section with all metrics before, after and for retraining."""
+    if not view.outcomes:
+        return Html()
+    head = ("metric", "set", "before", "after", "retrained", "worst peer", "spread", "")
+    tables = [
+        h.table(
+            f"{label}: mean over peers; spread is the standard deviation over peers",
+            head,
+            [
+                _summary_cells(line)
+                for line in table.summary()
+                if not line.metric.startswith(_COSTS)
+            ],
+            frozenset(range(2, 7)),
+        )
+        for label, table in zip(view.labels, view.tables, strict=True)
+    ]
+    parts = (
+        h.collapsible(f"{label}: before, after, retrained", table, class_="printed")
+        for label, table in zip(view.labels, tables, strict=True)
+    )
+    return h.section("All measurements", *parts)
+
+
+def _summary_cells(line: Summary) -> tuple[object, ...]:
+    # An AUC is a fraction, but is not conventionally shown in percent.
+    unit = "" if line.metric.endswith("-auc") else line.unit
+    worst = text_formatting.format_number(line.worst, unit)
+    if line.worst_peer is not None:
+        name = f" {line.worst_name}" if line.worst_name else ""
+        worst += f" (peer {line.worst_peer}{name})"
+    meaning = glossary.describe_metric(line.metric)
+    said = "" if unit == "fraction" else unit
+    return (
+        h.join(line.metric, " ", h.tag("span", meaning, class_="gloss")),
+        line.set,
+        text_formatting.format_number(line.before, unit),
+        text_formatting.format_number(line.after, unit),
+        text_formatting.format_number(line.reference, unit),
+        worst,
+        text_formatting.format_number(line.spread, unit),
+        "; ".join(word for word in (said, line.note) if word),
+    )

@@ -1,0 +1,178 @@
+"""Markers, colours, number formats and menus for a sweep's interactive figures."""
+
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
+from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figures.sweep_data import (
+    CombinedGuarantee,
+    SeedStatistics,
+)
+
+COLOURS = tuple(
+    f"var(--{name})"
+    for name in (
+        "certified",
+        "orange",
+        "good",
+        "plum",
+        "bad",
+        "violet",
+        "brown",
+        "olive",
+    )
+)
+"""Colours of protocols with a guarantee; exact ones use ``INK``, others ``GREY``."""
+GREY = "var(--heuristic)"
+INK = "var(--ink)"
+
+SYMBOLS: Mapping[str, str] = {
+    "exact": "square",
+    "certified": "diamond",
+    "certified_conditional": "diamond-open",
+    "heuristic": "x-thin",
+    "pending": "x-thin",
+    "none": "circle-open",
+}
+DASHES: Mapping[str, str] = {"exact": "solid", "certified": "solid"} | {
+    "certified_conditional": "dash"
+}
+LEGEND = (
+    "Filled diamonds are certified, open diamonds are certified under assumptions "
+    "that this program could not prove, and squares are exact. Grey crosses are "
+    "heuristic and grey circles have no certificate: neither is a guarantee."
+)
+
+
+def layout_with_legend_below(**more: Any) -> dict[str, Any]:
+    """Return a layout with the legend below."""
+    return {
+        "legend": {"orientation": "h", "y": -0.2, "yanchor": "top"},
+        "hovermode": "closest",
+        "margin": {"l": 60, "r": 15, "t": 15, "b": 45},
+        **more,
+    }
+
+
+def error_bars(spreads: Iterable[float | None], colour: str) -> dict[str, Any]:
+    """Return symmetric error bars of one standard deviation."""
+    bars = [round_for_chart(spread) for spread in spreads]
+    return {"array": bars, "thickness": 1, "width": 3, "color": colour}
+
+
+def chart_with_menu(
+    choice: str, variants: Sequence[Mapping[str, Any]], **fields: Any
+) -> Chart:
+    """Return a chart of the first variant, with a menu if there are several."""
+    if len(variants) > 1:
+        menu = drop_down_menu(
+            f"{fields['name']}-choice", choice, [v["name"] for v in variants]
+        )
+        fields |= {"hook": "variants", "extra": {"variants": variants}}
+        fields["controls"] = h.tag("div", menu, class_="controls")
+    return Chart(**fields, **{k: variants[0][k] for k in ("alt", "data", "layout")})
+
+
+def certificate_status_marker(
+    status: str, colour: str, size: int = 10
+) -> dict[str, Any]:
+    """Return a plotly marker whose shape and colour show a certificate's status."""
+    if status == "exact":
+        colour = INK
+    elif status not in CLAIMED:
+        colour = GREY
+    return {
+        "symbol": SYMBOLS[status],
+        "size": size,
+        "color": colour,
+        "line": {"width": 2 if "thin" in SYMBOLS[status] else 1.5, "color": colour},
+    }
+
+
+def protocol_colours(protocols: Sequence[str]) -> dict[str, str]:
+    """Return a colour per protocol."""
+    names = dict.fromkeys(protocols)
+    return {name: COLOURS[k % len(COLOURS)] for k, name in enumerate(names)}
+
+
+def percent(value: float) -> str:
+    """Return a fraction as a percentage with one decimal."""
+    return f"{100 * value:.1f} %"
+
+
+def format_accuracy_or_error(value: float, unit: str) -> str:
+    """Format an accuracy as a percentage, an error with four digits."""
+    return percent(value) if unit == "fraction" else f"{value:.4g}"
+
+
+def format_over_seeds(value: SeedStatistics, unit: str = "fraction") -> str:
+    """Format a score with its standard deviation and number of seeds."""
+    mean = format_accuracy_or_error(value.mean, unit)
+    if value.spread is None:
+        return f"{mean} (a single seed)"
+    spread = format_accuracy_or_error(value.spread, unit).replace("%", "points")
+    return f"{mean} ± {spread} (mean and standard deviation over {value.count} seeds)"
+
+
+def format_guarantee(claim: CombinedGuarantee) -> str:
+    """Format a guarantee's status and epsilon, which is never rounded down."""
+    words = CLAIM_WORDS[claim.status]
+    if claim.status == "exact":
+        return words
+    if claim.epsilon is not None:
+        return f"{words} at ε = {round_up(claim.epsilon):g} ({', '.join(claim.scopes)})"
+    if claim.nominal is not None:
+        return f"{words}: ε = {round_up(claim.nominal):g} is nominal, not a guarantee"
+    return words
+
+
+def hover_label(*lines: str) -> str:
+    """Escape and join lines for a hover label."""
+    return "<br>".join(escape_for_plotly(line) for line in lines if line)
+
+
+def wrap_legend_name(name: str) -> str:
+    """Escape and wrap a name for a legend."""
+    return "<br>".join(
+        map(escape_for_plotly, textwrap.wrap(name, _LEGEND_LETTERS) or [""])
+    )
+
+
+_LEGEND_LETTERS = 36  # per line; fits a small screen
+
+
+def format_table_number(value: float | None, unit: str) -> str:
+    """Format a value for a table; None becomes "-"."""
+    if value is None:
+        return "-"
+    if unit == "fraction":
+        return f"{value:.4f}"
+    if unit in ("messages", "bytes", "gradients", "hops", "rounds", "steps"):
+        return f"{value:,.10g}" if abs(value) < 1 or value % 1 == 0 else f"{value:,.1f}"
+    return f"{value:.4g}"
+
+
+def round_for_chart(value: float | None) -> float | None:
+    """Round a value to six digits for a figure's data."""
+    return None if value is None else float(f"{value:.6g}")
+
+
+def drop_down_menu(
+    name: str, text: str, options: Sequence[str], chosen: int = 0
+) -> Html:
+    """Return a labelled drop-down menu whose option values are list indices."""
+    inner = (
+        h.tag(
+            "option", option, value=str(k), **({"selected": ""} if k == chosen else {})
+        )
+        for k, option in enumerate(options)
+    )
+    return h.join(
+        h.tag("label", text, for_=name), h.tag("select", *inner, id=name), between=" "
+    )

@@ -1,0 +1,90 @@
+"""Formatting helpers shared by all report sections."""
+
+from collections.abc import Sequence
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.certificate import SEES, Certificate
+from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.unlearning.contracts import Outcome
+
+SCOPES: dict[str, str] = dict(SEES.items())
+"""The adversary that a guarantee holds against, by scope."""
+
+
+def certificate_status_badge(status: str) -> Html:
+    """Return the badge of a certificate's status; heuristic never looks certified."""
+    return h.tag("span", CLAIM_WORDS[status], class_=f"badge {status}")
+
+
+def format_epsilon_delta(certificate: Certificate) -> str:
+    """Format epsilon and delta, never rounded down; "" without a guarantee."""
+    if certificate.epsilon is None or certificate.delta is None:
+        return ""
+    return f"ε = {round_up(certificate.epsilon):g}, δ = {round_up(certificate.delta):g}"
+
+
+def format_number(value: float | None, unit: str) -> str:
+    """Format a value: fractions as percentages, counts in full."""
+    if value is None:
+        return "-"
+    if unit == "fraction":
+        return f"{100 * value:.2f} %"
+    if float(value).is_integer() and abs(value) < 1e15:
+        return f"{value:,.0f}"
+    return f"{value:.4g}"
+
+
+def format_difference(value: float, unit: str) -> str:
+    """Format a signed difference, of fractions in percentage points."""
+    if unit == "fraction":
+        return f"{100 * value:+.2f} points"
+    return f"{value:+.4g}"
+
+
+def describe_owners(outcome: Outcome) -> str:
+    """Describe the forget set's owners: one peer by name, several by their count."""
+    peers = outcome.request.peers
+    if not peers:
+        return "no peer"
+    if len(peers) == 1:
+        return format_peer(outcome.run.topology.labels, peers[0])
+    return f"{len(peers)} peers"
+
+
+def describe_forget_set(outcome: Outcome) -> str:
+    """Describe the forget set in a few words."""
+    request = outcome.request
+    if request.kind == "class":
+        return f"class {request.class_id} at {describe_owners(outcome)}"
+    return (
+        f"all data of {describe_owners(outcome)}"
+        if request.kind == "peer"
+        else (f"selected samples of {describe_owners(outcome)}")
+    )
+
+
+def abbreviate_names(names: Sequence[str]) -> str:
+    """Join names; more than three are abbreviated to first, last and count."""
+    if len(names) <= 3:
+        return ", ".join(names)
+    return f"{names[0]} … {names[-1]} ({len(names)})"
+
+
+def as_sentence(words: str) -> str:
+    """Capitalize the text and end it with a full stop."""
+    return f"{words[:1].upper()}{words[1:].removesuffix('.')}."
+
+
+def certificate_subheading(text: str) -> Html:
+    """Return a subheading for use inside a certificate."""
+    return h.tag("p", h.tag("strong", text))
+
+
+def run_name(view: ResultsView) -> str:
+    """Return the name of a run's folder, or the start of its digest."""
+    folder = view.run.folder
+    return folder.name if folder is not None else f"run {view.run.digest[:12]}"

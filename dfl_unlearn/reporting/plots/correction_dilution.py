@@ -1,0 +1,110 @@
+"""Figure of how gossip dilutes one peer's local correction and its unlearning."""
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from dfl_unlearn.reporting.plots._style import INK, log_axis, peer_label, percent
+from dfl_unlearn.reporting.plots.influence import (
+    EVEN,
+    draw_hop_distance_curves,
+    label_line_ends,
+)
+from dfl_unlearn.reporting.plots.paper.figure import (
+    Rows,
+    add_title,
+    keep_rows,
+    resize,
+    width_and_panel_stacking,
+)
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
+    escape_without_truncating,
+    scale_length_to_font,
+    small_font_size,
+)
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.figures.correction_dilution import (
+    ChangeShares,
+    ForgetLosses,
+    forget_losses_during_gossip,
+    remaining_correction_fractions,
+)
+from dfl_unlearn.reporting.results.figures.series import (
+    evenly_spaced_indices,
+    series_rows,
+)
+from dfl_unlearn.reporting.results.run_view import ResultsView
+
+_MOST_DOTS = 40
+
+
+@plots.register("dilution")
+def dilution(view: ResultsView, figure: Figure) -> None:
+    """Remaining fraction of one peer's correction, by hop distance and round.
+
+    Lines are predicted by powers of the mixing matrix and converge to 1/N at every
+    peer. If gossip rounds followed a local correction, dots show the measured values,
+    and a second panel the loss on the forget set at each distance.
+    """
+    width, narrow = width_and_panel_stacking(figure)
+    shares, losses = (
+        remaining_correction_fractions(view),
+        forget_losses_during_gossip(view),
+    )
+    high = (5.0 if losses else 2.3) if narrow else 3.1
+    resize(figure, width, scale_length_to_font(high))
+    if losses:
+        first, second = figure.subplots(2, 1) if narrow else figure.subplots(1, 2)
+        _draw_forget_loss(second, losses)
+    else:
+        first = figure.subplots()
+    _draw_remaining_correction(first, shares, 1 / len(view.topology.members))
+    who = peer_label(view.topology.labels, shares.source)
+    add_title(
+        figure, f"Remaining fraction of a correction at peer {who}{shares.caveat}"
+    )
+    keep_rows(figure, lambda: _frame_rows(shares, losses))
+
+
+def _frame_rows(shares: ChangeShares, losses: ForgetLosses | None) -> Rows:
+    yield from series_rows(shares.predicted, "round", "value", kind="predicted share")
+    yield from series_rows(shares.measured, "round", "value", kind="measured share")
+    if losses:
+        yield from series_rows(losses.curves, "round", "value", kind="loss")
+        for name, value in losses.levels.items():
+            yield {"kind": "loss", "series": name, "value": value}
+
+
+def _draw_remaining_correction(axes: Axes, shown: ChangeShares, even: float) -> None:
+    """Draw the powers of W by hop distance, with the measured values on top."""
+    rounds = shown.predicted[0].x
+    draw_hop_distance_curves(axes, shown.predicted)
+    axes.axhline(even, label=f"1/N = {percent(even)}", **EVEN)
+    axes.set(xlim=(0, max(rounds[-1], 1)), ylim=shown.log_range)
+    log_axis(axes, "y", percent)
+    label_line_ends(axes)
+    some = evenly_spaced_indices(len(rounds), _MOST_DOTS).tolist()
+    dots = {"marker": "o", "markersize": 4, "mec": "white", "mew": 0.6}
+    draw_hop_distance_curves(axes, shown.measured, linestyle="", markevery=some, **dots)
+    axes.locator_params(axis="x", integer=True)
+    axes.grid(axis="y")
+    axes.set_xlabel("mixing rounds after the correction")
+    axes.set_ylabel("fraction of the correction")
+
+
+def _draw_forget_loss(axes: Axes, shown: ForgetLosses) -> None:
+    """Draw the loss on the forget set by hop distance and round."""
+    draw_hop_distance_curves(axes, shown.curves)
+    for (name, value), style in zip(shown.levels.items(), (":", "--"), strict=False):
+        text = f"{name}, peer {shown.source}"
+        axes.axhline(value, color=INK, linewidth=1, linestyle=style, label=text)
+    axes.set_xlim(0, max(shown.curves[0].x[-1], 1))
+    axes.locator_params(axis="x", integer=True)
+    axes.grid(axis="y")
+    axes.set_xlabel("gossip rounds after the correction")
+    axes.set_ylabel("loss on the forget set")
+    axes.set_title(
+        escape_without_truncating(shown.name),
+        fontsize=small_font_size(),
+        fontweight="normal",
+    )
+    label_line_ends(axes)

@@ -1,0 +1,255 @@
+"""Animation of the topology by round, with peers coloured by influence."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from matplotlib import rc_context
+from matplotlib.figure import Figure
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic_write import write_file, writing
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.plots._style import GREY
+from dfl_unlearn.reporting.plots.influence import trace_title
+from dfl_unlearn.reporting.plots.paper import video
+from dfl_unlearn.reporting.plots.paper.draw_topology import (
+    draw_topology_with_influence,
+    node_positions,
+)
+from dfl_unlearn.reporting.plots.paper.figure import MARGIN, PaperFigure, add_title
+from dfl_unlearn.reporting.plots.paper.size_and_font import FigureSpec
+from dfl_unlearn.reporting.plots.resolve_arguments import as_view
+from dfl_unlearn.reporting.plots.topology import (
+    influence_colorbar,
+    log_influence_colour_scale,
+    rows_for_rounds,
+)
+from dfl_unlearn.reporting.results.figures.source_peer_views import view_with_source
+from dfl_unlearn.reporting.results.flower_app import AppView
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.positions import Positions
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+
+_SIZE = (6.0, 5.4)  # inches
+_KINDS = {
+    ".gif": (video.encode_gif, 110),
+    ".mp4": (video.encode_mp4, 160),
+}  # with dots per inch
+_LETTERS = 10.5  # points
+_MOST_FRAMES = 500
+_SHORTEST = 0.02  # seconds per frame; viewers slow down shorter frames
+_FIRST, _LAST = 3.0, 6.0  # relative durations of the first and last frame
+
+
+def animate(
+    source: Any,
+    path: str | Path,
+    *,
+    peer: int | str | None = None,
+    positions: Positions | None = None,
+    rounds: Sequence[int] | None = None,
+    frames: int = 24,
+    seconds: float = 6.0,
+    title: str | None = None,
+    font: str | Path | None = None,
+) -> Path:
+    """Write an animation of a peer's influence spreading through the network.
+
+    Args:
+        source: A run, one or more outcomes, a comparison, a view, or a run folder.
+        path: A ``.gif`` file, or an ``.mp4`` file (needs ffmpeg); written atomically.
+        peer: Number or name of the source peer; None is the requester, or peer 0 for a
+            run without outcomes.
+        positions: Peer positions, as for ``plot``.
+        rounds: Rounds to show, ascending; None selects ``frames`` logarithmically
+            spaced rounds.
+        frames: Maximum number of frames, 2 to 500; ignored if ``rounds`` is given.
+        seconds: Total duration, at least 0.02 per frame.
+        title: Replaces the title.
+        font: As for ``plot``.
+
+    Returns:
+        The path.
+
+    Raises:
+        InvalidArgumentError: If the source is a sweep or the suffix is unsupported.
+        DependencyError: If an MP4 is requested and ffmpeg is missing.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, animate, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> animate(run, "influence.gif", peer=3).name
+        'influence.gif'
+    """
+    path = _check_output_path(path, tuple(_KINDS))
+    sheet = FigureSpec.of(font=font, font_size=_LETTERS, title=title)
+    view = as_view(source)
+    if not isinstance(view, ResultsView | AppView):
+        raise InvalidArgumentError(
+            "source: must be a single run, got the sweep "
+            f"{validate.safe_repr(view.name)}; give the folder of one of its cases"
+        )
+    if isinstance(view, AppView):
+        view = view.focused(peer, positions)
+    else:
+        view = view_with_source(view, peer, positions)
+    return _write_animation(
+        view.topology, view.influence(), path, sheet, rounds, frames, seconds
+    )
+
+
+def write_influence_gif(
+    topology: Topology,
+    trace: InfluenceTrace,
+    path: str | Path,
+    *,
+    rounds: Sequence[int] | None = None,
+    frames: int = 24,
+    seconds: float = 6.0,
+    title: str | None = None,
+) -> Path:
+    """Write a looping GIF of a peer's influence spreading through the network.
+
+    The source peer is circled; white peers have not received any message that could
+    carry its data. The file is written atomically. Equal input gives identical bytes
+    with the same versions of Matplotlib and Pillow.
+
+    Args:
+        topology: The topology, with N peers.
+        trace: The influence per round on the same peers.
+        path: A ``.gif`` file; its folder is created.
+        rounds: Rounds to show, ascending, all in ``trace.rounds``. None selects
+            ``frames`` logarithmically spaced rounds, from the first with any influence
+            to the last.
+        frames: Maximum number of frames, 2 to 500; ignored if ``rounds`` is given.
+        seconds: Duration of one loop, at least 0.02 per frame. The first and last frame
+            are shown longer.
+        title: Replaces the title.
+
+    Returns:
+        The path.
+
+    Raises:
+        InvalidArgumentError: If the trace is empty, belongs to another topology or
+            lacks a round, ``path`` does not end in ``.gif``, or a number is out of
+            range.
+    """
+    validate.of_type(Topology, topology=topology)
+    validate.of_type(InfluenceTrace, trace=trace)
+    path, sheet = (
+        _check_output_path(path, (".gif",)),
+        FigureSpec.of(font_size=_LETTERS, title=title),
+    )
+    return _write_animation(topology, trace, path, sheet, rounds, frames, seconds)
+
+
+def _check_output_path(path: str | Path, endings: tuple[str, ...]) -> Path:
+    """Validate the path's suffix, and that ffmpeg is available for an MP4."""
+    validate.of_type((str, Path), path=path)
+    path = Path(path)
+    if path.suffix.lower() not in endings:
+        raise InvalidArgumentError(
+            f"path: must end in {' or '.join(endings)}, got "
+            f"{validate.safe_repr(path.name)}; rename it"
+        )
+    if path.suffix.lower() == ".mp4":
+        video.find_ffmpeg()
+    return path
+
+
+def _write_animation(
+    topology: Topology,
+    trace: InfluenceTrace,
+    path: Path,
+    sheet: FigureSpec,
+    rounds: Sequence[int] | None,
+    frames: int,
+    seconds: float,
+) -> Path:
+    validate.integer(frames=frames, at_least=2, at_most=_MOST_FRAMES)
+    if trace.norms.shape != (len(trace.rounds), topology.n) or not len(trace.rounds):
+        raise InvalidArgumentError(
+            f"trace: must hold at least one round of the network's {topology.n} peers, "
+            f"got norms of shape {trace.norms.shape}; make it from the same run"
+        )
+    rows = (
+        _log_spaced_rows(trace, frames)
+        if rounds is None
+        else rows_for_rounds(trace, rounds, 2, _MOST_FRAMES)
+    )
+    validate.number(
+        seconds=seconds,
+        at_least=_SHORTEST * len(rows),
+        at_most=3600,
+        why=f"{len(rows)} frames need {_SHORTEST:g} s each",
+    )
+    encode, dpi = _KINDS[path.suffix.lower()]
+    with rc_context(sheet.style):
+        figure = PaperFigure(replace(sheet, width=_SIZE[0], height=_SIZE[1]))
+        figure.set_dpi(dpi)
+        pictures = _render_frames(figure, topology, trace, rows)
+        data = encode(pictures, _frame_durations(len(rows), seconds))
+    with writing(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    write_file(path, data)
+    return path
+
+
+def _log_spaced_rows(trace: InfluenceTrace, frames: int) -> list[int]:
+    """Return ascending, logarithmically spaced rows of the trace."""
+    reached = trace.norms.sum(axis=1) > 0
+    begin = int(reached.argmax()) if reached.any() else 0
+    count = len(trace.rounds) - begin
+    rows: list[int] = []
+    for step in np.geomspace(1, count, min(frames, count)):
+        rows.append(max(round(float(step)) - 1, rows[-1] + 1 if rows else 0))
+    return [begin + row for row in rows]
+
+
+def _frame_durations(count: int, seconds: float) -> list[int]:
+    """Return each frame's duration in milliseconds, as multiples of 10."""
+    weights = np.ones(count)
+    weights[0], weights[-1] = _FIRST, _LAST
+    least = round(100 * _SHORTEST)
+    free = max(round(100 * seconds) - least * count, 0)
+    ends = np.round(free * np.cumsum(weights) / weights.sum()).astype(int)
+    return [10 * (least + int(t)) for t in np.diff(ends, prepend=0)]
+
+
+def _render_frames(
+    figure: Figure, topology: Topology, trace: InfluenceTrace, rows: list[int]
+) -> Iterator[NDArray[np.uint8]]:
+    """Yield the pixels of each row of the trace, shape ``(H, W, 3)``."""
+    n, (width, height) = len(topology.members), _SIZE
+    shares, spread = trace.shares(), trace.effective_spread()
+    places, norm = (
+        node_positions(topology, trace.source),
+        log_influence_colour_scale(topology.n),
+    )
+    # Fixed positions: an automatic layout would make the graph jump between frames.
+    figure.set_layout_engine("none")
+    title = trace_title(trace, "influence of peer {} on every peer", topology.labels)
+    top = max(0.96 - add_title(figure, title) / height, 0.4)
+    axes = figure.add_axes((0.03, 0.145, 0.94, top - 0.17))
+    bar = figure.add_axes((0.17, 0.105, 0.66, 0.018))
+    influence_colorbar(
+        figure, bar, topology, "fraction of the influence; white: not reached"
+    )
+    when, where = (figure.text(x, top, "", color=GREY) for x in (MARGIN / width, 0.22))
+    look: Any = {"inches": (0.94 * width, (top - 0.17) * height), "named": True}
+    canvas: Any = figure.canvas
+    for row in rows:
+        axes.clear()
+        draw_topology_with_influence(
+            axes, topology, places, shares[row], norm, trace.source, **look
+        )
+        when.set_text(f"round {trace.rounds[row]}")
+        where.set_text(f"spread over {spread[row]:.1f} of {n} peers")
+        canvas.draw()
+        yield np.asarray(canvas.buffer_rgba())[..., :3].copy()

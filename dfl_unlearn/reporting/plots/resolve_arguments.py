@@ -1,0 +1,119 @@
+"""Resolution of the arguments of ``plot`` to a view and a plot function."""
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from matplotlib.figure import Figure
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.plots.training import draw_accuracy_vs_bytes
+from dfl_unlearn.reporting.results.figures.source_peer_views import view_with_source
+from dfl_unlearn.reporting.results.figures.training import label_by_trainer
+from dfl_unlearn.reporting.results.flower_app import APP, AppView
+from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_view import PLAN, SweepView
+from dfl_unlearn.simulation.simulator import load_run
+from dfl_unlearn.topology.positions import Positions
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+
+APP_PLOTS = ("topology", "influence-hops", "influence-heatmap")
+"""The figures that are available for a Flower app's run."""
+
+
+def as_view(source: Any) -> ResultsView | SweepView | AppView:
+    """Return the view of a run, outcomes, comparison, sweep, Flower app or folder."""
+    flower = sys.modules.get(
+        "dfl_unlearn.flower.run_app_on_peers"
+    )  # avoid importing Flower
+    if flower is not None and isinstance(source, flower.AppNetwork):
+        return AppView.of(source)
+    if isinstance(source, str | Path):
+        if (Path(source) / PLAN).is_file():
+            return SweepView.open(source)
+        if (Path(source) / APP).is_file():
+            return AppView.open(source)
+        run = load_run(source)
+        source = load_outcomes(run) or run
+    return source if isinstance(source, SweepView | AppView) else ResultsView.of(source)
+
+
+def resolve_drawing_function(
+    source: Any,
+    name: str | None,
+    *,
+    peer: int | str | None,
+    positions: Positions | None,
+    options: Mapping[str, Any],
+) -> Callable[[Figure], None]:
+    """Return a function that fills an empty figure, given ``plot``'s arguments."""
+    if name is not None:
+        validate.of_type(str, why="e.g. 'topology'", name=name)
+        if name.lower().endswith((".pdf", ".svg", ".png")):
+            raise InvalidArgumentError(
+                f"name: must name a figure, got the file {validate.safe_repr(name)}; "
+                f"call plot(source).save({validate.safe_repr(name)})"
+            )
+    if (
+        name in (None, "accuracy-bytes")
+        and (runs := _as_labelled_runs(source)) is not None
+    ):
+        _check_options(draw_accuracy_vs_bytes, "accuracy-bytes", options)
+        return lambda figure: draw_accuracy_vs_bytes(runs, figure)
+    view = as_view(source)
+    entry: Callable[..., None]
+    if isinstance(view, SweepView):
+        from dfl_unlearn.reporting.plots.sweeps import sweep_plot_by_name
+
+        for key, value in (("peer", peer), ("positions", positions)):
+            if value is not None:
+                raise InvalidArgumentError(
+                    f"{key}: must be omitted for a sweep, got "
+                    f"{validate.safe_repr(value)}; plot the folder of one of its cases"
+                )
+        name = name or "lines"
+        entry = sweep_plot_by_name(view, name)
+    elif isinstance(view, AppView):
+        name = name or APP_PLOTS[0]
+        validate.one_of(APP_PLOTS, name=name)
+        entry, view = plots.get(name), view.focused(peer, positions)
+    else:
+        name = name or ("comparison" if view.outcomes else "topology")
+        entry, view = plots.get(name), view_with_source(view, peer, positions)
+    _check_options(entry, name, options)
+    return lambda figure: entry(view, figure, **options)
+
+
+def _as_labelled_runs(source: Any) -> dict[str, TrainedRun] | None:
+    """Return runs by label if the source is a list or dict of runs, else None."""
+    named = isinstance(source, Mapping)
+    given = list(source.values()) if named else source
+    if not isinstance(given, list | tuple) or not given:
+        return None
+    if not all(isinstance(one, TrainedRun | str | Path) for one in given):
+        return None
+    runs = [one if isinstance(one, TrainedRun) else load_run(one) for one in given]
+    return (
+        dict(zip(map(str, source), runs, strict=True))
+        if named
+        else label_by_trainer(runs)
+    )
+
+
+def _check_options(
+    entry: Callable[..., None], name: str, options: Mapping[str, Any]
+) -> None:
+    signature = inspect.signature(entry)
+    try:
+        signature.bind(None, None, **options)
+    except TypeError as error:
+        known = ", ".join([*list(signature.parameters)[2:], "size, font, font_size"])
+        raise InvalidArgumentError(
+            f"{name}: {validate.strip_control_chars(str(error))}; it takes {known} and "
+            "title"
+        ) from error

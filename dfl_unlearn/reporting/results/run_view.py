@@ -1,0 +1,293 @@
+"""Read-only view of one trained run and its unlearning outcomes."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from functools import cached_property
+from typing import Any
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.settings_serialization import settings_to_dicts
+from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.data.forget import ForgetRequest, describe_request
+from dfl_unlearn.engine.config import trainers
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.evaluation.view import evaluate_outcomes
+from dfl_unlearn.reporting.results.setting_labels import (
+    differing_keys,
+    flatten_settings,
+    format_settings,
+)
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.exact_influence import best_influence
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+from dfl_unlearn.unlearning.contracts import Outcome
+
+MOST_SETTINGS = 2
+MOST_LETTERS = 30
+"""Limits on the number and total length of settings shown in a label."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ResultsView:
+    """A trained run and the outcomes of the protocols that were applied to it.
+
+    Plots and reports read it without modifying it. Expensive results (metrics,
+    influence) are computed on first use and cached.
+
+    Attributes:
+        run: The trained run.
+        outcomes: The outcomes in display order; may be empty.
+        given: Precomputed metric rows of each outcome; None computes them on demand.
+        shown_metrics: Metrics that a comparison shows in addition to the default ones.
+        remarks: Notes shown below a comparison.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, ResultsView, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> view = ResultsView.of(simulate("ring", data, "logistic", rounds=2))
+        >>> view.influence().shares().shape  # (rounds, peers)
+        (2, 4)
+    """
+
+    run: TrainedRun
+    outcomes: tuple[Outcome, ...] = ()
+    given: tuple[ResultsTable, ...] | None = None
+    shown_metrics: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        """Check that all outcomes belong to the run."""
+        validate.of_type(TrainedRun, run=self.run)
+        for outcome in self.outcomes:
+            validate.of_type(Outcome, why="e.g. unlearn(...)", outcomes=outcome)
+            if outcome.run.digest != self.run.digest:
+                raise InvalidArgumentError(
+                    "outcomes: must come from one run, got runs with the digests "
+                    f"{self.run.digest[:12]} and {outcome.run.digest[:12]}; write one "
+                    "report per run"
+                )
+        if self.given is not None and len(self.given) != len(self.outcomes):
+            raise InvalidArgumentError(
+                f"tables: must be one per outcome, got {len(self.given)} for "
+                f"{len(self.outcomes)} outcomes; give evaluate(outcome) of each"
+            )
+
+    @classmethod
+    def of(
+        cls,
+        source: "Outcome | Sequence[Outcome] | TrainedRun | ResultsView",
+        tables: Sequence[ResultsTable] | None = None,
+    ) -> "ResultsView":
+        """Return the view of an outcome, several outcomes of one run, or a run.
+
+        Args:
+            source: The results; a view is returned unchanged.
+            tables: Metric rows of each outcome; None computes them on demand.
+
+        Returns:
+            The view.
+
+        Raises:
+            InvalidArgumentError: If a sequence is empty or mixes runs.
+        """
+        if isinstance(source, ResultsView):
+            return source
+        if isinstance(source, TrainedRun):
+            return cls(run=source)
+        validate.of_type(
+            (Outcome, Iterable),
+            why="e.g. what simulate, unlearn or compare returns",
+            source=source,
+        )
+        outcomes = (source,) if isinstance(source, Outcome) else tuple(source)
+        if not outcomes:
+            raise InvalidArgumentError(
+                "source: must hold at least one outcome, got none; call unlearn first "
+                "or give the run itself"
+            )
+        validate.of_type(Outcome, why="e.g. unlearn(...)", source=outcomes[0])
+        given = None if tables is None else tuple(tables)
+        return cls(run=outcomes[0].run, outcomes=outcomes, given=given)
+
+    @property
+    def topology(self) -> Topology:
+        """The communication graph."""
+        return self.run.topology
+
+    @property
+    def request(self) -> ForgetRequest | None:
+        """The first outcome's request; None without outcomes."""
+        return self.outcomes[0].request if self.outcomes else None
+
+    @property
+    def source_peer(self) -> int:
+        """The peer whose influence is shown: the requester, else the first peer."""
+        if self.request is None or self.request.is_nothing:
+            return int(self.topology.members[0])
+        return self.request.requester
+
+    def called(self, peer: int) -> str:
+        """Return a peer's display name: its number, and its name if it has one."""
+        return format_peer(self.topology.labels, peer)
+
+    @property
+    def certificates(self) -> tuple[Certificate | None, ...]:
+        """One per outcome; None if the protocol gives no certificate."""
+        return tuple(outcome.certificate for outcome in self.outcomes)
+
+    @cached_property
+    def asked(self) -> tuple[str, ...]:
+        """The display name of each outcome's request; "" if all share one request.
+
+        This is the request's id, or a description of its forget set if ids repeat.
+        """
+        requests = [outcome.request for outcome in self.outcomes]
+        if len(set(requests)) < 2:
+            return ("",) * len(requests)
+        if len({each.request_id for each in requests}) == len(set(requests)):
+            return tuple(each.request_id for each in requests)
+        labels = self.topology.labels
+        return tuple(f"({describe_request(each, labels)})" for each in requests)
+
+    @cached_property
+    def labels(self) -> tuple[str, ...]:
+        """A unique display name for each outcome.
+
+        This is the outcome's label, plus the request's name if there are several
+        requests. Duplicates get one or two distinguishing settings, or else a number.
+        """
+        names = [
+            f"{outcome.label} {asked}".rstrip()
+            for outcome, asked in zip(self.outcomes, self.asked, strict=True)
+        ]
+        settings = [
+            flatten_settings(plain(outcome.protocol)) for outcome in self.outcomes
+        ]
+        labels = list(names)
+        for name in set(names):
+            alike = [k for k, other in enumerate(names) if other == name]
+            keys = differing_keys([settings[k] for k in alike])
+            if not 0 < len(keys) <= MOST_SETTINGS:
+                continue
+            shown = {k: format_settings(settings[k], keys) for k in alike}
+            if max(map(len, shown.values())) <= MOST_LETTERS:
+                for k in alike:
+                    labels[k] = f"{name} {shown[k]}"
+        return tuple(
+            f"{label} ({labels[: k + 1].count(label)})"
+            if labels.count(label) > 1
+            else label
+            for k, label in enumerate(labels)
+        )
+
+    @cached_property
+    def tables(self) -> tuple[ResultsTable, ...]:
+        """The metric rows of each outcome."""
+        if self.given is not None:
+            return self.given
+        return tuple(evaluate_outcomes(self.outcomes))
+
+    def measured(self, metrics: tuple[str, ...]) -> tuple[ResultsTable, ...]:
+        """Return each outcome's rows for some metrics, without computing the rest.
+
+        Args:
+            metrics: Registered names; those that do not apply to the data are skipped.
+
+        Returns:
+            One table per outcome; the precomputed ones if the view has them.
+        """
+        if self.given is not None:
+            return self.given
+        if metrics not in self._metrics_cache:
+            self._metrics_cache[metrics] = tuple(
+                evaluate_outcomes(self.outcomes, (), optional=metrics)
+            )
+        return self._metrics_cache[metrics]
+
+    @cached_property
+    def _metrics_cache(self) -> dict[tuple[str, ...], tuple[ResultsTable, ...]]:
+        return {}
+
+    @cached_property
+    def table(self) -> ResultsTable:
+        """The metric rows of all outcomes."""
+        return ResultsTable.concat(self.tables)
+
+    def influence(self, request: ForgetRequest | None = None) -> InfluenceTrace:
+        """Return the influence of the requester's data in each round of training.
+
+        Args:
+            request: Selects the requester; None uses the first outcome's request.
+
+        Returns:
+            The exact derivative if it is cheap; else the norm bound if training
+            recorded it and it is not vacuous; else the mixing-matrix estimate.
+        """
+        source = self.source_peer if request is None else request.requester
+        return self._cached_trace(source)
+
+    def _cached_trace(self, source: int) -> InfluenceTrace:
+        kept = self._trace_cache
+        if source not in kept:
+            kept[source] = best_influence(self.run, source)
+        return kept[source]
+
+    @cached_property
+    def _trace_cache(self) -> dict[int, InfluenceTrace]:
+        return {}
+
+    @cached_property
+    def config(self) -> Mapping[str, Any]:
+        """The configuration as built-in values, with one key per component."""
+        graph, data = self.topology.graph, self.run.data
+        return {
+            "topology": {
+                "name": self.topology.name,
+                "peers": self.topology.n,
+                "edges": graph.number_of_edges(),
+                "spectral_gap": self.topology.spectral_gap,
+            },
+            "data": {
+                **plain(data.recipe or {}),
+                "name": data.name,
+                "rows": len(data.store),
+                "test_rows": len(data.test),
+                "smallest_peer": int(data.sizes.min()),
+                "largest_peer": int(data.sizes.max()),
+            },
+            "model": {
+                **plain(self.run.model.recipe or {}),
+                "parameters": self.run.model.size,
+                "loss": self.run.model.loss_name,
+                "l2": self.run.model.l2,
+            },
+            "training": plain(self.run.config),
+            "unlearning": {
+                label: plain(outcome.protocol)
+                for label, outcome in zip(self.labels, self.outcomes, strict=True)
+            },
+        }
+
+
+def plain(value: object) -> Any:
+    """Convert a setting to JSON values: dataclasses to dictionaries, sets to lists.
+
+    Returns:
+        JSON values. A registered trainer includes its name under ``use``; an unknown
+        object becomes its class name.
+    """
+    return settings_to_dicts(
+        value, (trainers,), entries=_all_fields, scalar=_scalar_or_type_name
+    )
+
+
+def _all_fields(value: Any) -> dict[str, Any]:
+    return {f.name: getattr(value, f.name) for f in fields(value)}
+
+
+def _scalar_or_type_name(value: object) -> object:
+    known = value is None or isinstance(value, bool | int | float | str)
+    return value if known else type(value).__name__

@@ -1,0 +1,392 @@
+"""Read-only view of a sweep: its cases, their results and their progress.
+
+A sweep folder holds the plan ``sweep.json`` and one run folder per case under
+``cases``. The view reads only those; the tables in the folder are derived files that
+can be deleted and regenerated.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dfl_unlearn._core.key_value_format import format_settings_line
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.tables.metric_table import (
+    COLUMNS,
+    TEXT_COLUMNS,
+    ResultsTable,
+)
+from dfl_unlearn.reporting.results.seed_summaries import summarize_over_seeds
+from dfl_unlearn.reporting.results.sweep_cases import (
+    CASE,
+    CASES,
+    FAILURES,
+    FORMAT,
+    PLAN,
+    Case,
+    Refused,
+    Status,
+    point_key,
+    read_cases,
+    read_sweep_plan,
+    shown,
+    topology_family,
+)
+from dfl_unlearn.reporting.results.sweep_join import joined_cases, number_repeated_names
+from dfl_unlearn.reporting.results.sweep_metrics_reader import NAME, CaseRows, read_rows
+from dfl_unlearn.reporting.results.sweep_protocol_labels import Attempt, read_attempts
+from dfl_unlearn.reporting.results.sweep_table_export import write_tables
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+__all__ = [
+    "CASE",
+    "CASES",
+    "FAILURES",
+    "FORMAT",
+    "PLAN",
+    "Attempt",
+    "Case",
+    "Refused",
+    "Status",
+    "SweepView",
+    "shown",
+]
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class SweepView:
+    """Read-only view of one sweep folder, or of several joined together.
+
+    Expensive data are read on first use and cached. Open a new view to see later
+    progress.
+
+    Attributes:
+        folders: The sweep folders.
+        name: The sweep's name; names of joined sweeps are separated by ``+``.
+        axes: Dotted names of the varied settings, in order.
+        seeds: Seeds of the replicates.
+        cases: All planned cases.
+        plans: ``sweep.json`` of each folder.
+        ahead: Rows of complete cases that were prefetched while the sweep ran, by case.
+
+    Example:
+        >>> from dfl_unlearn import Sweep, SweepView, run_sweep
+        >>> sweep = Sweep(base={}, axes={"training.rounds": [1, 2]})
+        >>> _ = run_sweep(sweep, "tiny-sweep", jobs=1)
+        >>> view = SweepView.open("tiny-sweep")
+        >>> view.axes, [case.status for case in view.cases]
+        (('training.rounds',), ['done', 'done'])
+    """
+
+    folders: tuple[Path, ...]
+    name: str
+    axes: tuple[str, ...]
+    seeds: tuple[int, ...]
+    cases: tuple[Case, ...]
+    plans: tuple[Mapping[str, Any], ...]
+    ahead: Mapping[str, CaseRows] = field(default_factory=dict, repr=False)
+
+    @classmethod
+    def open(cls, folder: str | Path) -> "SweepView":
+        """Read a sweep folder.
+
+        Args:
+            folder: E.g. ``runs/topology``.
+
+        Returns:
+            The sweep in its current state.
+
+        Raises:
+            InputFileError: If it has no readable ``sweep.json``.
+            UnsupportedFormatError: If another version wrote it.
+            StoreCorruptError: If a file lacks a value; the message names it.
+        """
+        root = Path(folder)
+        plan = read_sweep_plan(root)
+        return cls(
+            folders=(root,),
+            name=plan["name"],
+            axes=tuple(plan["axes"]),
+            seeds=tuple(plan["seeds"]),
+            cases=read_cases(root, plan, plan["name"]),
+            plans=(plan,),
+        )
+
+    @classmethod
+    def join(cls, folders: Sequence[str | Path]) -> "SweepView":
+        """Read several sweep folders as one sweep.
+
+        The result has the union of their axes. Where a sweep does not vary an axis, the
+        value comes from its base configuration, or is empty if that does not set it. A
+        case stored in several folders counts once. Sweeps whose base configurations
+        differ only in the axes share their points, so another folder can add seeds to a
+        point; the points of other sweeps stay separate.
+
+        Args:
+            folders: The folders, at least one.
+
+        Returns:
+            The sweep; ``write_tables`` needs a folder to write to.
+
+        Raises:
+            InvalidArgumentError: If a case has different results in two folders, or two
+                cases of one point have the same seed.
+        """
+        if isinstance(folders, str | Path) or not folders:
+            raise InvalidArgumentError(
+                f"folders: must be a list of sweep folders, got {folders!r}; give e.g. "
+                "['runs/first', 'runs/second']"
+            )
+        views = [cls.open(folder) for folder in dict.fromkeys(map(Path, folders))]
+        if len(views) == 1:
+            return views[0]
+        names = number_repeated_names([view.name for view in views])
+        plans = tuple(view.plan for view in views)
+        axes = tuple(dict.fromkeys(axis for view in views for axis in view.axes))
+        own = [
+            tuple(replace(case, sweep=name) for case in view.cases)
+            for name, view in zip(names, views, strict=True)
+        ]
+        return cls(
+            folders=tuple(view.root for view in views),
+            name=" + ".join(names),
+            axes=axes,
+            seeds=tuple(dict.fromkeys(seed for view in views for seed in view.seeds)),
+            cases=joined_cases(list(zip(plans, own, strict=True)), axes),
+            plans=plans,
+        )
+
+    @property
+    def root(self) -> Path:
+        """The sweep's folder.
+
+        Raises:
+            InvalidArgumentError: If several were joined.
+        """
+        if len(self.folders) > 1:
+            raise InvalidArgumentError(
+                f"root: must be one folder, got {len(self.folders)} that were joined; "
+                "give the folder to write to"
+            )
+        return self.folders[0]
+
+    @property
+    def plan(self) -> Mapping[str, Any]:
+        """``sweep.json`` of the folder, or of the first one."""
+        return self.plans[0]
+
+    @cached_property
+    def attempts(self) -> Mapping[str, tuple[Attempt, ...]]:
+        """The executed requests and their certificates, for each complete case."""
+        known = {name: rows.attempts for name, rows in self.ahead.items()}
+        done = [case for case in self.cases if case.status == "done"]
+        return {c.name: known.get(c.name) or read_attempts(c) for c in done}
+
+    @cached_property
+    def table(self) -> ResultsTable:
+        """The metric rows of all complete cases; ``case`` names the case.
+
+        ``protocol`` is the protocol's label, followed by the distinguishing settings if
+        a case uses it several times, e.g. ``newton-fisher scope=view``. ``run`` is the
+        case's point, so pivot tables average over seeds only.
+        """
+        columns = {
+            name: _column_to_list(column) for name, column in self._metric_rows.items()
+        }
+        columns["run"] = [self._point_labels[case] for case in columns["case"]]
+        return ResultsTable.from_columns(columns)
+
+    @cached_property
+    def frame(self) -> "pd.DataFrame":
+        """The rows of ``table``, preceded by the sweep and one column per axis."""
+        rows = self._metric_rows.copy()
+        for name in rows.columns.intersection([*TEXT_COLUMNS, NAME]):
+            texts = rows[name].cat  # ``astype`` would go through Python's strings
+            rows[name] = texts.categories.array.take(texts.codes.to_numpy())
+        points = self._axis_values_by_case.loc[rows["case"]].reset_index(drop=True)
+        return points[["sweep", *self.axes]].join(rows)
+
+    @property
+    def case_frame(self) -> "pd.DataFrame":
+        """One row per case.
+
+        Columns: ``sweep``, ``case``, one per axis, ``seed``, ``status``, ``digest``,
+        ``seconds`` (NaN if unknown), ``refused`` (messages joined with ``; ``),
+        ``error``.
+        """
+        import pandas as pd
+
+        told = pd.DataFrame(
+            {
+                "seed": [case.seed for case in self.cases],
+                "status": [case.status for case in self.cases],
+                "digest": [case.digest for case in self.cases],
+                "seconds": pd.array([c.seconds for c in self.cases], dtype="float64"),
+                "refused": ["; ".join(map(str, c.refused)) for c in self.cases],
+                "error": [case.error for case in self.cases],
+            }
+        )
+        points = self._axis_values_by_case.rename_axis("case").reset_index()
+        front = points[["sweep", "case", *self.axes]]
+        return front.join(told)
+
+    def summary(self) -> "pd.DataFrame":
+        """Return one row per point, protocol, request, world, set and metric.
+
+        Unless stated otherwise, columns aggregate the network-level rows (``peer`` -1)
+        over the seeds of one point:
+
+        - ``sweep`` and a column per axis; ``protocol``, ``request``, ``world``,
+          ``set``, ``metric``, ``unit``
+        - ``claim``: the weakest certificate status over the seeds; ``"none"`` without a
+          certificate, "" if unknown or if ``world`` is not ``after``
+        - ``nominal_epsilon``: the largest epsilon of the certificates, guaranteed or
+          not; for a heuristic one, the value that would hold under its assumptions
+        - ``mean``: the mean. For ``epsilon-spent``, which is a bound, it is the maximum
+          (``how`` is ``max``), and NaN unless every seed has a value
+        - ``spread``: sample standard deviation; NaN for fewer than two seeds
+        - ``count``: seeds with a finite value; ``asked``: seeds requested. ``count`` is
+          lower if seeds failed, a protocol rejected the request, or a value is not
+          finite
+        - ``worst``: the worst seed's value, which may be infinite
+        - ``peer_spread``: standard deviation over the peers, mean over the seeds;
+          ``peer_worst``: value of the worst peer of all seeds
+        - ``how``: ``mean`` or ``max``; ``note``: why values are withheld, in how many
+          seeds the value is infinite (these are excluded from the mean), or ""
+
+        "Worst" is defined as in ``ResultsTable.summary``. On the forget set it is the
+        value farthest from the same seed's (or peer's) retrained value, or the highest
+        if there is none. Elsewhere it is the lowest fraction, or the highest value in
+        any other unit. Membership inference values are withheld for seeds without a
+        retrained reference.
+
+        Returns:
+            A new frame, in the order in which rows first appear in the cases.
+        """
+        return self._summary.copy()
+
+    @cached_property
+    def _summary(self) -> "pd.DataFrame":
+        points = self._axis_values_by_case.assign(sweep=self.sweeps).groupby(
+            self._axis_values_by_case.index.map(self._point_index_by_case), sort=False
+        )
+        return summarize_over_seeds(
+            self._metric_rows,
+            self._point_index_by_case,
+            points.first(),
+            self._guarantees,
+        )
+
+    @cached_property
+    def networks(self) -> "pd.DataFrame":
+        """One row per complete case: ``sweep``, the axes, ``family`` and ``peers``.
+
+        ``family`` is the value of ``topology.use``; ``peers`` is 0 if no metric was
+        measured per peer.
+        """
+        done = [case for case in self.cases if case.status == "done"]
+        largest = self._metric_rows.groupby("case", observed=True)["peer"].max()
+        points = self._axis_values_by_case.assign(sweep=self.sweeps)
+        frame = points.loc[[case.name for case in done]]
+        frame["family"] = [topology_family(case) for case in done]
+        frame["peers"] = [int(largest.get(case.name, -1)) + 1 for case in done]
+        return frame.reset_index(drop=True)
+
+    def write_tables(self, folder: str | Path | None = None) -> tuple[Path, ...]:
+        """Write the summary, all rows and the cases as CSV, and as Parquet.
+
+        Args:
+            folder: Output folder, created if missing; None is the sweep's folder.
+
+        Returns:
+            ``table.csv``, ``table.parquet`` (the summary), ``rows.csv``,
+            ``rows.parquet`` and ``cases.csv``. Equal sweeps give identical bytes. These
+            are derived files and can be deleted safely.
+        """
+        place = self.root if folder is None else Path(folder)
+        return write_tables(place, self.summary(), self.frame, self.case_frame)
+
+    @cached_property
+    def _metric_rows(self) -> "pd.DataFrame":
+        """All metric rows, with categorical string columns."""
+        done = [case for case in self.cases if case.status == "done"]
+        return read_rows(((c, self.attempts[c.name]) for c in done), self.ahead)
+
+    @cached_property
+    def _axis_values_by_case(self) -> "pd.DataFrame":
+        """The sweep and a column per axis, by case."""
+        import pandas as pd
+
+        taken = sorted({"sweep", *COLUMNS} & set(self.axes))
+        if taken:
+            raise InvalidArgumentError(
+                f"axes: must not have the name of a column, got {', '.join(taken)}; "
+                "give several seeds in place of an axis 'seed'"
+            )
+        columns = {"sweep": [case.sweep for case in self.cases]} | {
+            axis: [shown(case.point[axis]) for case in self.cases] for axis in self.axes
+        }
+        names = pd.Index([case.name for case in self.cases], dtype="str")
+        return pd.DataFrame(columns, index=names)
+
+    @cached_property
+    def _point_labels(self) -> dict[str, str]:
+        """The point of each case, formatted as ``axis=value``."""
+        joined = len(self.folders) > 1
+        return {
+            case.name: format_settings_line(
+                ({"sweep": sweep} if joined else {})
+                | {axis: shown(value) for axis, value in case.point.items()}
+            )
+            for case, sweep in zip(self.cases, self.sweeps, strict=True)
+        }
+
+    @cached_property
+    def _point_index_by_case(self) -> dict[str, int]:
+        """The index of each case's point."""
+        numbers: dict[str, int] = {}
+        return {
+            case.name: numbers.setdefault(point_key(case), len(numbers))
+            for case in self.cases
+        }
+
+    @property
+    def sweeps(self) -> list[str]:
+        """Each case's sweep name in ``summary``: all sweeps that share its point."""
+        names: dict[int, dict[str, None]] = {}
+        for case in self.cases:
+            names.setdefault(self._point_index_by_case[case.name], {})[case.sweep] = (
+                None
+            )
+        return [
+            " + ".join(names[self._point_index_by_case[case.name]])
+            for case in self.cases
+        ]
+
+    @property
+    def _guarantees(self) -> "pd.DataFrame":
+        """The certificate status and epsilon of each attempt."""
+        import pandas as pd
+
+        found = [
+            (case, a.name, a.request, a.claim, a.epsilon)
+            for case, attempts in self.attempts.items()
+            for a in attempts
+        ]
+        texts = ["case", "protocol", "request", "claim"]
+        frame = pd.DataFrame(found, columns=[*texts, "epsilon"])
+        return frame.astype({**dict.fromkeys(texts, "str"), "epsilon": "float64"})
+
+
+def _column_to_list(column: "pd.Series[Any]") -> list[Any]:
+    """Convert a column to a list in which equal strings share one object."""
+    values: list[Any]
+    if column.dtype == "category":
+        values = column.cat.categories.to_numpy(object)[column.cat.codes].tolist()
+    else:
+        values = column.tolist()
+    return values

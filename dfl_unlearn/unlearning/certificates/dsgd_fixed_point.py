@@ -1,0 +1,309 @@
+r"""The fixed point of D-SGD on the retain set, and a Newton solver for it.
+
+With full batches, one local step and a constant learning rate, the cta form iterates
+:math:`X \leftarrow X - R(X)`,
+
+.. math:: R(X) = (I - W) X + \eta\,\nabla f(X),
+
+and is stationary where R is 0, which is not at consensus unless the peers' data are
+identical. On the retain set, the Newton step is :math:`-(I - W + \eta H^-)^{-1} R^-(X)`
+(``docs/derivations.md`` D9); the removal affects only the owners' blocks of
+:math:`R^-`. For a symmetric W and convex losses the Jacobian is at least :math:`I - W +
+\eta\Lambda`, where :math:`\Lambda` is the peers' strong convexity. With its smallest
+eigenvalue :math:`\mu` (:math:`\eta\lambda` if all are equal), **any** X satisfies
+
+.. math:: \|X - X^*_-\|_F \le \|R^-(X)\|_F / \mu,
+
+and R rounds of training from X end within
+:math:`q^R \|R^-(X)\|_F / \mu`, :math:`q = \max(1 - \mu, L - 1)`, L the largest
+eigenvalue (descent to delete). Everything is float64.
+
+The linear system is solved by gossip only: Chebyshev iteration on :math:`\delta X
+\leftarrow W\,\delta X - \eta H^-\,\delta X - R^-`, with coefficients fixed in advance
+by :math:`\mu` and L, so that only neighbours communicate.
+"""
+
+import math
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trainers.dsgd_assumptions import (
+    deviations_from_dsgd,
+    why_dsgd_theory_fails,
+)
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.tracing.batch_derivatives import BatchLoss
+
+_CHUNK_PEERS = 16
+_LARGEST_DENSE = 2000
+
+
+def fixed_point_violations(run: TrainedRun) -> tuple[str, ...]:
+    """Return the names of the settings that rule out the fixed-point analysis.
+
+    It requires full-batch cta with one local step, a constant learning rate, no
+    momentum or clipping, one symmetric W and a strongly convex objective.
+    """
+    config, local, model = run.config, run.config.local, run.model
+    weights = run.topology.weights
+    wrong = {
+        "trainer": bool(why_dsgd_theory_fails(run, despite=("weights",)))
+        or config.trainer.form != "cta",
+        "local.batch_size": local.batch_size is not None,
+        "local.steps": bool((local.per_round(run.data.sizes) != 1).any()),
+        "local.lr_schedule": local.rates != "constant",
+        "local.momentum": local.momentum > 0,
+        "local.optimizer": local.optimizer != "sgd",
+        "local.clip_norm": local.clip_norm is not None,
+        "schedule": config.schedule is not None,
+        "topology": run.topology.directed or abs(weights - weights.T).max() > 0,
+        "model": not (model.convex and model.l2 + local.weight_decay > 0),
+    }
+    return tuple(name for name, applies in wrong.items() if applies)
+
+
+SETTINGS = (
+    "differs from full-batch d-sgd of form 'cta' with one local step and a constant "
+    "learning rate, no momentum or clipping, on one symmetric topology, with a "
+    "strongly convex model"
+)
+"""Error text that follows the names returned by ``fixed_point_violations``."""
+
+
+def check_is_dsgd(config: SimulationConfig, rule: str) -> None:
+    """Reject training other than D-SGD; ``rule`` is the start of the message."""
+    if found := deviations_from_dsgd(config):
+        raise UnsupportedRequestError(
+            f"{rule} for a run trained with {' and '.join(found.values())}; it is "
+            "derived for d-sgd"
+        )
+
+
+def check_fixed_point_applies(run: TrainedRun) -> None:
+    """Reject runs to which the fixed-point analysis does not apply."""
+    found = fixed_point_violations(run)
+    if found:
+        raise UnsupportedRequestError(
+            "target: must not be 'dsgd_fixed_point' for this run, got a training whose "
+            f"{', '.join(found)} {SETTINGS}; use target='consensus'"
+        )
+
+
+class FixedPointEquation:
+    """The fixed-point equation R(X) = 0 of a run's training on a dataset.
+
+    ``rate`` is the constant learning rate. The Jacobian's eigenvalues are between
+    ``contraction`` (mu) and ``largest`` (L).
+    """
+
+    def __init__(self, run: TrainedRun, data: PeerData | None = None) -> None:
+        """Set up the equation on ``data``, by default the run's own data."""
+        check_fixed_point_applies(run)
+        self._run = run
+        self._data = run.data if data is None else data
+        local = run.config.local
+        self.rate = local.learning_rate
+        self._scale = peer_objective_weights(
+            self._data, run.config.peer_weighting, run.topology
+        )
+        # A peer without samples only relays: it takes no step, so it has no decay.
+        self._decay = self._scale * run.model.l2 + np.where(
+            self._scale > 0, local.weight_decay, 0.0
+        )
+        self._loss = BatchLoss(run.model, run.data.store)
+        self.contraction, self.largest = self._convexity_and_smoothness()
+
+    @property
+    def rows(self) -> int:
+        """Number of per-sample gradients in one evaluation of R."""
+        return int(self._data.keep.sum())
+
+    @property
+    def factor(self) -> float:
+        """The factor q by which each training round at least shrinks the distance."""
+        return max(1 - self.contraction, self.largest - 1)
+
+    def residual(self, state: Tensor) -> Tensor:
+        """Return R(X) in float64; both have shape ``(N, P)``."""
+        x = state.double()
+        return self._laplacian(x) + self.rate * self._gradient_or_hvp(x, None)
+
+    def product(self, state: Tensor, vector: Tensor) -> Tensor:
+        """Return the Jacobian-vector product (I - W) V + rate H V, ``(N, P)``."""
+        return self._laplacian(vector) + self.rate * self._gradient_or_hvp(
+            state.double(), vector
+        )
+
+    def distance_bound(self, state: Tensor, rounds: int = 0) -> float:
+        """Bound the Frobenius distance to the fixed point after ``rounds`` rounds."""
+        bound = float(self.residual(state).norm()) / self.contraction
+        if rounds == 0:
+            return bound
+        if not self.factor < 1:
+            raise InvalidArgumentError(
+                f"rounds: must be 0 where training does not contract, got {rounds} "
+                f"with a factor of {self.factor:.6g}; lower learning_rate to at most "
+                "(1 + smallest eigenvalue of W) / (smoothness + strong convexity)"
+            )
+        return self.factor**rounds * bound
+
+    def _laplacian(self, x: Tensor) -> Tensor:
+        return x - torch.from_numpy(self._run.topology.weights @ x.numpy())
+
+    def _gradient_or_hvp(self, x: Tensor, along: Tensor | None) -> Tensor:
+        """Return each peer's gradient, or its Hessian-vector product with ``along``."""
+        found = torch.from_numpy(self._decay)[:, None] * (x if along is None else along)
+        zero = torch.zeros_like(x) if along is None else along
+        for peers, index, weights in self._batches:
+            part = self._loss.at(
+                x[peers], zero[peers], index, weights, np.zeros_like(weights)
+            )
+            data_term = part.gradient if along is None else part.product
+            found[peers] += torch.from_numpy(self._scale[peers])[:, None] * data_term
+        return found
+
+    @cached_property
+    def _batches(
+        self,
+    ) -> list[tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]]:
+        """Peers, sample indices and weights of each chunk; skips empty peers."""
+        data, chunks = self._data, []
+        counted = np.add.reduceat(data.counted, data.offsets[:-1], dtype=np.int64)
+        active = np.flatnonzero(self._scale > 0)
+        for begin in range(0, len(active), _CHUNK_PEERS):
+            peers = active[begin : begin + _CHUNK_PEERS]
+            sizes = data.sizes[peers][:, None]
+            slots = np.arange(sizes.max())
+            index = data.offsets[peers][:, None] + np.minimum(slots, sizes - 1)
+            filled = (slots < sizes) & data.keep[index]
+            chunks.append((peers, index, filled / counted[peers][:, None]))
+        return chunks
+
+    def _convexity_and_smoothness(self) -> tuple[float, float]:
+        """Return mu and L."""
+        topology = self._run.topology.of_members()
+        decay = self.rate * self._decay[self._run.topology.members]
+        spread = 2.0 - 2.0 * float(topology.weights.diagonal().min())
+        least = float(decay.min())
+        if topology.n <= _LARGEST_DENSE:
+            dense = topology.weights.toarray()
+            spread = min(spread, 1 - float(np.linalg.eigvalsh(dense)[0]) + 1e-12)
+            low = np.eye(topology.n) - dense + np.diag(decay)
+            # Rounding of the eigenvalues is of the order of 1e-16 times the norm.
+            least = max(least, float(np.linalg.eigvalsh(low)[0]) * (1 - 1e-9) - 1e-14)
+        if not least > 0:
+            raise UnsupportedRequestError(
+                f"target: must be 'consensus' for a network of {topology.n} peers of "
+                "which one holds no samples, got 'dsgd_fixed_point'; no bound is "
+                "known for this case"
+            )
+        smooth = float(self._scale.max()) * self._retain_set_smoothness()
+        return least, spread + self.rate * smooth + float(decay.max())
+
+    def _retain_set_smoothness(self) -> float:
+        """Bound the Hessians of the data terms on the retain set."""
+        model, largest = self._run.model, 0.0
+        kept = torch.from_numpy(np.flatnonzero(self._data.keep))
+        for part in self._data.store.inputs[kept].split(4096):
+            x = as_float_inputs(part.reshape(len(part), -1), torch.float64)
+            largest = max(largest, float(x.square().sum(1).max()))
+        bias = any(name.endswith("bias") for name in model.segments)
+        constants = model.constants(math.sqrt(largest + bias) or 1.0)
+        return float(constants["smoothness"].value) - model.l2
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class StackedPath:
+    """Result of Newton's method on the stack of all peers' models.
+
+    Attributes:
+        state: The last point, shape ``(N, P)`` float64.
+        residuals: ``|R|`` (Frobenius) at the start and after every step.
+        evaluations: Evaluations of R; each takes one exchange with the neighbours.
+        gossip_rounds: Rounds of the linear solver; one exchange and one Hessian
+            product at every peer each.
+    """
+
+    state: Tensor
+    residuals: tuple[float, ...]
+    evaluations: int
+    gossip_rounds: int
+
+
+def solve_newton_system_by_gossip(
+    equation: FixedPointEquation, state: Tensor, right: Tensor, *, tolerance: float
+) -> tuple[Tensor, int]:
+    """Solve (I - W + rate H) D = right using only exchanges between neighbours.
+
+    ``state``, ``right`` (float64) and D have shape ``(N, P)``. Returns D and the number
+    of rounds, which depends only on the eigenvalue bounds and the tolerance.
+    """
+    low, high = equation.contraction, equation.largest
+    high = max(high, low * (1 + 1e-9))
+    middle, half = (high + low) / 2, (high - low) / 2
+    root = math.sqrt(high / low)
+    speed = math.log((root + 1) / (root - 1))
+    rounds = max(1, math.ceil(math.log(2 / tolerance) / speed))
+    ratio = middle / half
+    rho = 1 / ratio
+    solution = torch.zeros_like(right)
+    rest = right.clone()
+    step = rest / middle
+    for _ in range(rounds):
+        solution += step
+        rest -= equation.product(state, step)
+        rho, old = 1 / (2 * ratio - rho), rho
+        step = rho * old * step + 2 * rho / half * rest
+    return solution, rounds
+
+
+def newton_solve_fixed_point(
+    equation: FixedPointEquation,
+    state: Tensor,
+    *,
+    target: float,
+    least_steps: int = 1,
+    most_steps: int = 10,
+    tolerance: float = 1e-3,
+) -> StackedPath:
+    """Take Newton steps on R from ``state`` until its norm is at most ``target``.
+
+    A step that would increase the norm is halved, up to 30 times. ``tolerance``
+    applies to each linear solve. After ``most_steps`` the last residual may still
+    exceed the target; the caller must check it.
+    """
+    x = state.double().clone()
+    rest = equation.residual(x)
+    norms, evaluations, rounds = [float(rest.norm())], 1, 0
+    for step in range(most_steps):
+        if norms[-1] == 0.0 or (step >= least_steps and norms[-1] <= target):
+            break
+        move, taken = solve_newton_system_by_gossip(
+            equation, x, -rest, tolerance=tolerance
+        )
+        rounds += taken
+        for halving in range(31):
+            candidate = x + move * 0.5**halving
+            new = equation.residual(candidate)
+            evaluations += 1
+            norm = float(new.norm())
+            if norm < norms[-1] or norm <= target:
+                break
+        x, rest = candidate, new
+        norms.append(norm)
+    return StackedPath(
+        state=x,
+        residuals=tuple(norms),
+        evaluations=evaluations,
+        gossip_rounds=rounds,
+    )

@@ -1,0 +1,65 @@
+"""Geometry of representations: nearest neighbours, distances and triplet losses.
+
+All distances are squared Euclidean ones, summed over dimensions.
+"""
+
+import torch
+from torch import Tensor
+
+_BLOCK_FLOATS = 2**24  # similarities of one block of queries: 64 MB in float32
+
+
+def l2_normalize(z: Tensor) -> Tensor:
+    """Normalize vectors along the last axis; zero vectors stay zero."""
+    norm = z.norm(dim=-1, keepdim=True)
+    return z / torch.where(norm > 0, norm, 1.0)
+
+
+def cosine_nearest_neighbours(queries: Tensor, pool: Tensor, count: int) -> Tensor:
+    """Return the indices of each query's nearest neighbours by cosine similarity.
+
+    ``queries`` is ``(m, d)`` and ``pool`` ``(n, d)``. The result is int64
+    ``(m, min(count, n))``, most similar first.
+    """
+    pool = l2_normalize(pool).T
+    block = max(1, _BLOCK_FLOATS // pool.shape[1])
+    count = min(count, pool.shape[1])
+    parts = [
+        (rows @ pool).topk(count).indices for rows in l2_normalize(queries).split(block)
+    ]
+    return torch.cat(parts)
+
+
+def squared_distance(a: Tensor, b: Tensor) -> Tensor:
+    """Return the squared distance ``||a - b||^2`` over the last axis."""
+    return (a - b).square().sum(-1)
+
+
+def triplet_gap(anchor: Tensor, positive: Tensor, negative: Tensor) -> Tensor:
+    """Return ``||anchor - negative||^2 - ||anchor - positive||^2``, per sample."""
+    return squared_distance(anchor, negative) - squared_distance(anchor, positive)
+
+
+def triplet_loss(
+    anchor: Tensor, positive: Tensor, negative: Tensor, margin: Tensor | float
+) -> Tensor:
+    """Return the per-sample triplet loss ``max(0, margin - gap)``.
+
+    Embeddings are ``(..., d)``; ``margin`` is ``(...)`` or a scalar.
+    """
+    return (margin - triplet_gap(anchor, positive, negative)).clamp(min=0)
+
+
+def mmcr_loss(z_views: Tensor) -> Tensor:
+    """Return minus the nuclear norm of the views' mean normalized embeddings.
+
+    This is the maximum manifold capacity (MMCR) loss: it is small if views of one
+    sample agree and samples differ. Use it in custom pretraining. It depends on the
+    entire batch, so it cannot be the per-sample loss of a ``FlatModel``. For V views
+    of B samples, shape ``(B, V, d)``, it is a scalar >= ``-sqrt(B min(B, d))``.
+
+    References:
+        The term and its place in pretraining as in [code: wwq5-code/ManiF].
+    """
+    norm: Tensor = torch.linalg.matrix_norm(l2_normalize(z_views).mean(dim=-2), "nuc")
+    return -norm

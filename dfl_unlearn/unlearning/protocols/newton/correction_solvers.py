@@ -1,0 +1,458 @@
+"""Solvers that correct the mean model, with their messages and cost.
+
+All messages are all-reduces along a tree: P numbers per gradient, per curvature product
+and per diagonal, and once per step all entries of the blocks, factors or full matrix.
+``local`` sends nothing for curvature.
+"""
+
+import math
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training.loop import initial_params, samples_per_round
+from dfl_unlearn.engine.training.protocol_timer import untimed
+from dfl_unlearn.models.curvature.block_fisher import BlockFisher, single_block
+from dfl_unlearn.models.curvature.inverse_hessian_solvers import lissa
+from dfl_unlearn.models.curvature.kfac import KfacFisher
+from dfl_unlearn.models.curvature.lbfgs import quasi_newton_minimize
+from dfl_unlearn.models.curvature.natural_gradient_refit import natural_gradient_refit
+from dfl_unlearn.models.curvature.newton import descend, newton_minimize, newton_step
+from dfl_unlearn.models.curvature.objective_and_operators import (
+    DiagonalFisher,
+    Objective,
+)
+from dfl_unlearn.models.curvature.smoothness import (
+    largest_eigenvalue,
+    proven_smoothness,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
+from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
+    DIAGONALS,
+    NewtonFields,
+)
+from dfl_unlearn.unlearning.protocols.newton.variant import FLOAT_BYTES
+
+_QUASI_NEWTON_STEPS = 1000
+# Work budget for correcting a neural network: its fraction of retraining's per-sample
+# gradients, and its minimum.
+_WORK_SHARE = 1 / 3
+_LEAST_WORK = 2000
+_POOR_FIT = (
+    "Newton/Fisher did not recover the fit within its work budget: the loss on the "
+    "retain set went from {:.3g} to {:.3g}. Raise recovery_rounds, or retrain."
+)
+_TOLERATED_DROP = 0.01  # in test accuracy; half of the 2 points that must be reported
+_LOST_ACCURACY = (
+    "Newton/Fisher lost accuracy: on test samples of the retained classes the mean "
+    "model went from {:.1%} to {:.1%}. Compare with retraining, or raise "
+    "recovery_rounds."
+)
+# LiSSA: samples per product, number of averaged runs, and maximum products per run. A
+# run stops once the remainder of its series is below 0.1.
+_BATCH_ROWS = 64
+_RUNS = 2
+_MOST_PRODUCTS = 1000
+# If smoothness is not proven: the number of power iterations, and the factor by which
+# the scale exceeds their result, which is a lower bound.
+_POWER_PRODUCTS = 20
+_POWER_SLACK = 2.0
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class MeanCorrection:
+    """Result and cost of correcting the mean model.
+
+    ``theta``, shape ``(P,)`` float64, is the last point, and ``residuals`` are the
+    gradient norms at the start and after every step. ``solver_iterations`` counts the
+    linear solver's matrix-vector products, if one is used; gradients and Hessian-vector
+    products (``hvps``) are per sample. ``note`` is an optional sentence for the user.
+    """
+
+    theta: Tensor
+    residuals: tuple[float, ...]
+    solver_residuals: tuple[float, ...] = ()
+    solver_iterations: int = 0
+    sample_gradients: int
+    hvps: int = 0
+    note: str = ""
+
+
+def correct_mean_model(
+    protocol: NewtonFields,
+    run: TrainedRun,
+    kept: Objective,
+    start: Tensor,
+    request: ForgetRequest,
+    rng: RngTree,
+    transport: Transport,
+    *,
+    target: float | None,
+    measures: bool,
+) -> MeanCorrection:
+    """Correct the mean model ``start``, shape ``(P,)``, and log the messages.
+
+    ``target`` is the gradient norm to reach, which the last residual may still exceed;
+    None takes ``newton_steps`` fixed steps. With ``measures``, the final gradient is
+    all-reduced even under ``assume_stationary``.
+    """
+    data, root = run.data.without(request), request.requester
+    # Runs from version 0.1.0 use that version's solver, to reproduce its results.
+    quick = protocol.steps_are_open and run.keyed
+    if target is not None and protocol.curvature == "exact_cg":
+        sums = _AllReduceCounter(transport, data, root, FLOAT_BYTES)
+        solve = _quasi_newton_to_target if quick else _newton_cg_to_target
+        return solve(protocol, kept, start, target, sums)
+    if quick:
+        sums = _AllReduceCounter(transport, data, root, run.state.params.element_size())
+        generator = rng.numpy("method", request=f"{request.request_id}/refit")
+        return _refit_neural_network(run, kept, start, generator, sums)
+    payload, share = (
+        FLOAT_BYTES * run.model.size,
+        split_work_over_peers(kept.rows, data),
+    )
+    steps = _NewtonStepper(protocol, run, kept, request, rng, transport)
+    if target is not None:
+        path = descend(
+            kept,
+            start,
+            steps,
+            target=target,
+            least_steps=protocol.newton_steps,
+            most_steps=protocol.newton_steps_max,
+        )
+        theta, norms, gradients = path.theta, path.residuals, path.gradients
+    else:
+        theta, norms, gradients = _unchecked_newton_steps(
+            protocol, run, kept, start, steps
+        )
+    summed = int(measures) if protocol.assume_stationary else gradients
+    transport.work((gradients - summed) * share)  # these gradients are not communicated
+    for _ in range(summed):
+        transport.work(share)
+        transport.all_reduce("gradient", payload, root)
+    return MeanCorrection(
+        theta=theta,
+        residuals=norms,
+        solver_residuals=tuple(steps.solver_residuals),
+        solver_iterations=steps.solver_iterations,
+        sample_gradients=gradients * kept.rows + steps.sample_gradients,
+        hvps=steps.hvps,
+    )
+
+
+@dataclass
+class _AllReduceCounter:
+    """Log all-reduces and count the work that precedes them."""
+
+    transport: Transport
+    data: PeerData
+    root: int
+    number_bytes: int
+    gradients: int = 0
+
+    def __call__(self, kind: str, floats: int, gradients: int, hvps: int = 0) -> None:
+        self.gradients += gradients
+        self.transport.work(split_work_over_peers(gradients + 2 * hvps, self.data))
+        self.transport.all_reduce(kind, self.number_bytes * floats, self.root)
+
+
+def _newton_cg_to_target(
+    protocol: NewtonFields,
+    kept: Objective,
+    start: Tensor,
+    target: float,
+    sums: _AllReduceCounter,
+) -> MeanCorrection:
+    """Reach the target by Newton steps, each solved by conjugate gradients."""
+    path = newton_minimize(
+        kept,
+        start,
+        target=target,
+        least_steps=protocol.newton_steps,
+        most_steps=protocol.newton_steps_max,
+        damping=protocol.damping,
+    )
+    for _ in range(path.gradients):
+        sums("gradient", len(start), kept.rows)
+    for _ in range(path.solver_iterations):
+        sums("curvature product", len(start), 0, hvps=kept.rows)
+    return MeanCorrection(
+        theta=path.theta,
+        residuals=path.residuals,
+        solver_residuals=path.solver_residuals,
+        solver_iterations=path.solver_iterations,
+        sample_gradients=sums.gradients,
+        hvps=path.solver_iterations * kept.rows,
+    )
+
+
+def _quasi_newton_to_target(
+    protocol: NewtonFields,
+    kept: Objective,
+    start: Tensor,
+    target: float,
+    sums: _AllReduceCounter,
+) -> MeanCorrection:
+    """Reach the target by quasi-Newton steps, finishing with Newton if needed."""
+    theta, norms = quasi_newton_minimize(
+        kept, start, target=target, most_steps=_QUASI_NEWTON_STEPS, spend=sums
+    )
+    if norms[-1] <= target:
+        return MeanCorrection(
+            theta=theta, residuals=norms, sample_gradients=sums.gradients
+        )
+    rest = _newton_cg_to_target(protocol, kept, theta, target, sums)
+    return replace(rest, residuals=norms[:-1] + rest.residuals)
+
+
+def _refit_neural_network(
+    run: TrainedRun,
+    kept: Objective,
+    start: Tensor,
+    generator: np.random.Generator,
+    sums: _AllReduceCounter,
+) -> MeanCorrection:
+    """Refit a non-strongly-convex model with a fraction of retraining's work."""
+    config = run.config
+    retraining = config.rounds * samples_per_round(sums.data, config)
+    if not run.info.get("sample_gradients"):  # trained elsewhere, at an unknown cost
+        retraining = 0
+    found = natural_gradient_refit(
+        kept,
+        start.to(config.torch_dtype),
+        origin=initial_params(run.model, 0, config, run.rng),
+        budget=max(_WORK_SHARE * retraining, _LEAST_WORK) if retraining else math.inf,
+        generator=generator,
+        spend=sums,
+    )
+    note = "" if found.fits else _POOR_FIT.format(*found.losses)
+    with untimed():
+        models = torch.stack([start.to(found.theta), found.theta])
+        note = _accuracy_drop_note(run.model, models, sums.data) or note
+    return MeanCorrection(
+        theta=found.theta.double(),
+        residuals=found.residuals,
+        sample_gradients=sums.gradients,
+        note=note,
+    )
+
+
+def _accuracy_drop_note(model: FlatModel, models: Tensor, retained: PeerData) -> str:
+    """Return a note if a classifier lost test accuracy, else an empty string.
+
+    A class without retained samples counts neither as a label nor as a prediction, so
+    that the model before the request is a fair stand-in for the retrained one.
+
+    ``models``, shape ``(2, P)``, are those before and after the correction.
+    """
+    test = retained.test
+    if not retained.num_classes or not len(test):
+        return ""
+    classes = retained.store.labels[torch.from_numpy(retained.keep)].unique()
+    counted = torch.isin(test.labels, classes)
+    if not counted.any():
+        return ""
+    logits = model.predict_all(models, test.inputs[counted])
+    correct = classes[logits[..., classes].argmax(-1)] == test.labels[counted]
+    before, after = correct.double().mean(1).tolist()
+    lost = before - after > _TOLERATED_DROP
+    return _LOST_ACCURACY.format(before, after) if lost else ""
+
+
+def _unchecked_newton_steps(
+    protocol: NewtonFields,
+    run: TrainedRun,
+    kept: Objective,
+    start: Tensor,
+    steps: "_NewtonStepper",
+) -> tuple[Tensor, tuple[float, ...], int]:
+    """Take ``newton_steps`` unchecked steps; return point, norms and gradient count."""
+    theta = start.double().clone()
+    full = network_objective(run) if protocol.assume_stationary else None
+    norms: list[float] = []
+    gradients = 0
+    for step in range(protocol.newton_steps + 1):
+        gradient = kept.gradient(theta)
+        gradients += 1
+        norms.append(float(gradient.norm()))
+        if step == protocol.newton_steps:
+            break
+        if full is not None:
+            gradient = gradient - full.gradient(theta)
+            gradients += 1
+        theta = theta + steps(theta, gradient, step)
+    return theta, tuple(norms), gradients
+
+
+class _NewtonStepper:
+    """Compute Newton steps for the chosen curvature and count their cost."""
+
+    def __init__(
+        self,
+        protocol: NewtonFields,
+        run: TrainedRun,
+        kept: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
+        transport: Transport,
+    ) -> None:
+        """Store the inputs shared by all steps."""
+        self._protocol = protocol
+        self._kept = kept
+        self._run = run
+        self._request = request
+        self._rng = rng
+        self._transport = transport
+        self.solver_residuals: list[float] = []
+        self.solver_iterations = 0
+        self.sample_gradients = 0
+        self.hvps = 0
+        self._placed = 0
+        self._data = run.data.without(request)
+
+    def __call__(self, theta: Tensor, gradient: Tensor, step: int) -> Tensor:
+        """Return the step from theta, shape ``(P,)``."""
+        how, damping = self._protocol.curvature, self._protocol.damping
+        if how == "exact_cg":
+            move = self._cg_step(self._kept, theta, gradient)
+            self._log_curvature_products(
+                len(self.solver_residuals) - self.solver_iterations
+            )
+            self.solver_iterations = len(self.solver_residuals)
+            return move
+        if how == "local":
+            move = self._cg_step(self._scaled_requester_objective(), theta, gradient)
+            self.solver_iterations = len(self.solver_residuals)
+            root = np.array([self._request.requester])
+            self._transport.work(
+                np.array([float(self._pop_unlogged_gradient_count())]), root
+            )
+            return move
+        if how == "lissa":
+            return self._lissa(theta, gradient, step)
+        if how in DIAGONALS:
+            fisher = DiagonalFisher.at(
+                self._kept,
+                theta,
+                damping=damping,
+                rng=self._rng,
+                request=self._request.request_id,
+                sparsify=self._protocol.sparsify,
+                labels="model" if how == "diag_fisher" else "data",
+            )
+            self.sample_gradients += fisher.rows
+            self._log_all_reduce("fisher diagonal", len(fisher.values))
+            return -fisher.solve(gradient)
+        blocks: BlockFisher | KfacFisher
+        if how == "kfac":
+            blocks = KfacFisher.at(self._kept, theta, damping=damping)
+        elif how == "block":
+            blocks = BlockFisher.at(self._kept, theta, damping=damping)
+        else:
+            blocks = BlockFisher.at(
+                self._kept,
+                theta,
+                damping=damping,
+                labels="data",
+                blocks=single_block(self._kept.model),
+            )
+        kinds = {"kfac": "kronecker factors", "block": "fisher blocks"}
+        self.sample_gradients += blocks.rows
+        self._log_all_reduce(kinds.get(how, "fisher matrix"), blocks.num_floats)
+        return -blocks.solve(gradient)
+
+    def _cg_step(self, objective: Objective, theta: Tensor, gradient: Tensor) -> Tensor:
+        """Return the step for the Hessian of an objective."""
+        move, residuals = newton_step(
+            objective,
+            theta,
+            gradient,
+            damping=self._protocol.damping,
+            tolerance=1e-6,
+            max_iterations=1000,
+        )
+        self.solver_residuals += residuals
+        self.hvps += len(residuals) * objective.rows
+        if objective._only_linear_layer is not None:  # the preconditioner's pass
+            self.sample_gradients += objective.rows
+            if objective is self._kept:
+                self._log_all_reduce("curvature diagonal", len(gradient))
+        return move
+
+    def _scaled_requester_objective(self) -> Objective:
+        """Return the requester's local objective, scaled to the global weight."""
+        kept, rows = self._kept, self._run.data.rows(self._request.requester)
+        weights = np.zeros_like(kept.weights)
+        weights[rows] = kept.weights[rows]
+        return Objective(
+            model=kept.model,
+            inputs=kept.inputs,
+            labels=kept.labels,
+            weights=weights * (kept.weights.sum() / weights.sum()),
+        )
+
+    def _lissa(self, theta: Tensor, gradient: Tensor, step: int) -> Tensor:
+        """Return the step by the Neumann series."""
+        kept, damping = self._kept, self._protocol.damping
+        name = f"{self._request.request_id}/lissa"
+        smoothness = proven_smoothness(kept)
+        if smoothness is None:
+            largest = largest_eigenvalue(
+                kept.hessian(theta),
+                len(theta),
+                rng=self._rng.child(name),
+                iterations=_POWER_PRODUCTS,
+            )
+            smoothness = _POWER_SLACK * abs(largest)
+            self.hvps += _POWER_PRODUCTS * kept.rows
+            self._log_curvature_products(_POWER_PRODUCTS)
+        else:
+            self._log_all_reduce("largest input norm", 1)
+        scale = smoothness + damping
+        shortest = kept.model.l2 + damping
+        needed = scale / shortest * math.log(10) if shortest > 0 else math.inf
+        products = math.ceil(min(max(needed, 1.0), _MOST_PRODUCTS))
+        generators = [
+            self._rng.numpy("method", request=name, round=step, draw=run)
+            for run in range(_RUNS)
+        ]
+        solution = lissa(
+            lambda run, _: kept.batch(generators[run], _BATCH_ROWS).hessian(
+                theta, damping=damping
+            ),
+            gradient,
+            scale=scale,
+            steps=products,
+            runs=_RUNS,
+        )
+        self.solver_iterations += solution.iterations
+        self.hvps += solution.iterations * _BATCH_ROWS
+        self._log_curvature_products(solution.iterations)
+        return -solution.x
+
+    def _pop_unlogged_gradient_count(self) -> int:
+        """Return the gradient count not yet logged on the simulated clock."""
+        spent = self.sample_gradients + 2 * self.hvps
+        rest, self._placed = spent - self._placed, spent
+        return rest
+
+    def _log_curvature_products(self, count: int) -> None:
+        for _ in range(count):
+            self._log_all_reduce("curvature product", self._run.model.size)
+
+    def _log_all_reduce(self, kind: str, floats: int) -> None:
+        """Log an all-reduce of ``floats`` numbers and the work before it."""
+        self._transport.work(
+            split_work_over_peers(self._pop_unlogged_gradient_count(), self._data)
+        )
+        self._transport.all_reduce(kind, FLOAT_BYTES * floats, self._request.requester)

@@ -1,0 +1,120 @@
+"""Transfer of statistics and forget-set data to the requester.
+
+After training every peer has the statistics. A request reduces them at its requester,
+and the others delete their copies when the new model arrives. Nothing here is sent for
+the first request of a single owner, or for its later ones.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import pairwise
+
+import networkx as nx
+import numpy as np
+
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training.curvature_statistics import Statistics
+
+
+def forget_set_size_per_owner(
+    run: TrainedRun, request: ForgetRequest
+) -> dict[int, int]:
+    """Return the size of each owner's part of the forget set."""
+    counts = np.bincount(run.data.owner[request.mask(run.data)], minlength=run.data.n)
+    return {owner: int(counts[owner]) for owner in request.peers}
+
+
+def send_statistics_to_requester(
+    transport: Transport, statistics: Statistics, requester: int
+) -> None:
+    """Send statistics reduced by an earlier request to the current requester."""
+    if statistics.holder not in (None, requester):
+        graph = transport.topology.graph
+        for edge in pairwise(nx.shortest_path(graph, statistics.holder, requester)):
+            transport.send(*edge, "reduced statistics", _nbytes(statistics))
+
+
+def gather_forget_set_at_requester(
+    transport: Transport,
+    counts: Mapping[int, int],
+    requester: int,
+    kind: str = "forgotten samples",
+    *,
+    sample_bytes: int | None = None,
+    sums_bytes: int | None = None,
+) -> bool:
+    """Send the other owners' parts of a forget set to the requester along a tree.
+
+    ``counts`` comes from ``forget_set_size_per_owner``; ``kind`` names the samples in
+    the log. Owners send samples of ``sample_bytes`` each or sums of ``sums_bytes``,
+    aggregated on the way; None marks a form that is not sufficient. Returns whether
+    sums were sent, which happens if they take fewer bytes.
+    """
+    others = [owner for owner in counts if owner != requester]
+    if not others:
+        return False
+    paths = nx.shortest_path(transport.topology.graph, target=requester)
+    samples: Counter[tuple[int, int]] = Counter()
+    for owner in others:
+        samples.update(dict.fromkeys(pairwise(paths[owner]), counts[owner]))
+    summed = sample_bytes is None or (
+        sums_bytes is not None
+        and sums_bytes * len(samples) < sample_bytes * samples.total()
+    )
+    for edge in sorted(samples, key=lambda edge: (-len(paths[edge[0]]), edge)):
+        if summed:
+            transport.send(*edge, f"sums of {kind}", sums_bytes or 0)
+        else:
+            transport.send(*edge, kind, (sample_bytes or 0) * samples[edge])
+    return summed
+
+
+def log_gradient_counts(transport: Transport, amounts: Mapping[int, float]) -> int:
+    """Log per-sample gradients by peer, and return their sum."""
+    transport.work(
+        np.array([*amounts.values()], dtype=np.float64), np.array([*amounts])
+    )
+    return round(sum(amounts.values()))
+
+
+def assign_statistics_holder(
+    transport: Transport, reduced: Statistics, request: ForgetRequest
+) -> Statistics:
+    """Store reduced statistics at the requester, or at a neighbour if it leaves."""
+    holder = request.requester
+    if request.leaves:
+        holder = min(transport.topology.graph.neighbors(holder))
+        transport.send(
+            request.requester, holder, "reduced statistics", _nbytes(reduced)
+        )
+    return replace(reduced, holder=holder)
+
+
+def statistics_exposure(
+    run: TrainedRun, request: ForgetRequest, what: str
+) -> tuple[str, ...]:
+    """Return the exposure lines for the statistics, which are never covered."""
+    lines = [
+        f"stored curvature statistics ({what}): every peer received them without "
+        "noise, and they depend on the forget set. A commit keeps only the reduced "
+        "ones, at one peer; anyone who has both learns the forget set's sums from "
+        "the difference"
+    ]
+    if len(request.peers) > 1:
+        lines.append(
+            "the other owners may send their forgotten samples, or sums of them, to "
+            "the requester without noise; peers on the route observe them"
+        )
+    if run.carried_out or request.leaves:
+        lines.append(
+            "reduced statistics are sent without noise when another peer needs them; "
+            "peers on the route observe them"
+        )
+    return tuple(lines)
+
+
+def _nbytes(statistics: Statistics) -> int:
+    return sum(value.nbytes for value in statistics.shared.values())

@@ -1,0 +1,207 @@
+"""The route of the token: its holders, their steps and its messages.
+
+The route is sampled before any computation, from the run's keys only. It does not
+depend on the data, so the number of visits is known when the noise is calibrated.
+"""
+
+from collections import deque
+from dataclasses import dataclass
+from functools import cache, lru_cache, partial
+from itertools import pairwise
+from typing import Literal
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy.sparse import csr_array
+
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.random_walks import (
+    Walk,
+    draw_holders,
+    restart_law,
+    shortest_path,
+    visit_weights,
+    walk_matrix,
+)
+from dfl_unlearn.unlearning.protocols.rr_du.walk_under_faults import (
+    FaultyWalk,
+    FaultyWalkSampler,
+)
+
+NaturalVisit = Literal["exclude", "relay", "noisy"]
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Route:
+    """The route of a token.
+
+    Attributes:
+        source: The peer u at which the token starts and restarts.
+        holders: The holder at every hop, shape ``(T,)``; the first is the source.
+        restarted: Whether each hop is a restart, shape ``(T,)``; True at the start.
+        acts: Whether the holder does a local step, shape ``(T,)``.
+        weights: Factor on the steps of every peer, shape ``(N,)``.
+        law: Stationary distribution of the holders, shape ``(N,)``.
+        faulty: Details for a network with faults, where a hop may resume from an
+            earlier hop than its predecessor.
+    """
+
+    source: int
+    holders: NDArray[np.int64]
+    restarted: NDArray[np.bool_]
+    acts: NDArray[np.bool_]
+    weights: NDArray[np.float64]
+    law: NDArray[np.float64]
+    faulty: FaultyWalk | None = None
+
+    @property
+    def last(self) -> int:
+        """The hop whose model is broadcast."""
+        return len(self.holders) - 1 if self.faulty is None else self.faulty.last
+
+    def parent(self, hop: int) -> int:
+        """Return the hop whose model ``hop`` continues from."""
+        return hop - 1 if self.faulty is None else self.faulty.hops[hop].parent
+
+    @property
+    def visits(self) -> NDArray[np.int64]:
+        """Hops at which the source acts, the start included, shape ``(K,)``."""
+        return np.flatnonzero((self.holders == self.source) & self.acts)
+
+    def cut(self, visits: int) -> "Route":
+        """Return the route up to the hop before visit number ``visits + 1``.
+
+        A route under faults is already sampled with this limit.
+        """
+        if self.faulty is not None or len(self.visits) <= visits:
+            return self
+        end = int(self.visits[visits])
+        return Route(
+            source=self.source,
+            holders=self.holders[:end],
+            restarted=self.restarted[:end],
+            acts=self.acts[:end],
+            weights=self.weights,
+            law=self.law,
+        )
+
+    def send(
+        self, transport: Transport, payload_bytes: int, work: NDArray[np.float64]
+    ) -> NDArray[np.int64]:
+        """Send the token along the route, edge by edge; return the messages per hop.
+
+        ``work`` holds the per-sample gradients of every hop; both have shape ``(T,)``.
+        The start and a token that stays take no message, a forwarded restart several.
+        """
+        messages = np.zeros(len(self.holders), dtype=np.int64)
+        if self.faulty is not None:
+            assert isinstance(transport, FaultyTransport)
+            sends = deque(self.faulty.sends)
+            for t, hop in enumerate(self.faulty.hops):
+                while sends and sends[0].round < hop.round:
+                    transport.log_planned_sends(
+                        "token", payload_bytes, [sends.popleft()]
+                    )
+                if t:
+                    transport.work(work[t : t + 1], np.array([hop.holder]))
+            transport.log_planned_sends("token", payload_bytes, sends)
+            transport.clock = max(transport.clock, self.faulty.end)
+            return np.array([h.messages for h in self.faulty.hops], dtype=np.int64)
+        way = cache(partial(shortest_path, transport.topology))
+        for t, (here, there) in enumerate(pairwise(self.holders.tolist()), start=1):
+            if here == there:
+                transport.work(work[t : t + 1], np.array([there]))
+                continue
+            path = way(here, there) if self.restarted[t] else [here, there]
+            for i, j in pairwise(path):
+                transport.send(i, j, "token", payload_bytes)
+            messages[t] = len(path) - 1
+            transport.work(work[t : t + 1], np.array([there]))
+        return messages
+
+
+def sample_token_route(
+    topology: Topology,
+    source: int,
+    *,
+    restart: float,
+    hops: int,
+    walk: Walk,
+    lazy: float,
+    natural_visit: NaturalVisit,
+    importance: bool,
+    max_weight: float,
+    rng: RngTree,
+    request_id: str,
+    draws: FaultRealization | None = None,
+    clock: int = 0,
+    max_visits: int | None = None,
+) -> Route:
+    """Sample the token's route, independently of the data.
+
+    ``natural_visit`` is as in ``RrDu``. ``clock``, a network round in which the source
+    is up, and ``max_visits`` apply only with ``draws``; otherwise see ``Route.cut``.
+    """
+    avoid = source if natural_visit == "exclude" else None
+    chain, law = _transition_and_stationary_law(
+        topology, walk, lazy, avoid, source, restart
+    )
+    generator, coins = (
+        rng.numpy("walk", who=source, request=request_id) for _ in range(2)
+    )
+    faulty = None
+    if draws is None:
+        holders = draw_holders(chain, source, restart, hops, generator)
+        restarted = np.ones(hops, dtype=np.bool_)
+        restarted[1:] = coins.random((hops - 1, 2))[:, 0] < restart
+    else:
+        faulty = FaultyWalkSampler(
+            draws,
+            topology,
+            chain,
+            source,
+            clock=clock,
+            restart=restart,
+            avoids=natural_visit == "exclude",
+            relays=natural_visit == "relay",
+            request_id=request_id,
+            generator=generator,
+        ).walk(hops, max_visits)
+        holders = np.array([h.holder for h in faulty.hops], dtype=np.int64)
+        restarted = np.array([h.restarted for h in faulty.hops], dtype=np.bool_)
+    acts = np.ones(len(holders), dtype=np.bool_)
+    if natural_visit == "relay":
+        acts = restarted | (holders != source)
+    acting = law.copy()
+    if natural_visit == "relay":
+        acting[source] = restart  # how often the source acts
+    weights = np.ones(topology.n)
+    if importance:
+        weights = visit_weights(acting / acting.sum(), max_weight) / acting.sum()
+    return Route(
+        source=source,
+        holders=holders,
+        restarted=restarted,
+        acts=acts,
+        weights=weights,
+        law=law,
+        faulty=faulty,
+    )
+
+
+@lru_cache(maxsize=16)
+def _transition_and_stationary_law(
+    topology: Topology,
+    walk: Walk,
+    lazy: float,
+    avoid: int | None,
+    source: int,
+    restart: float,
+) -> tuple[csr_array, NDArray[np.float64]]:
+    """Return the transition matrix and stationary law; cached, do not modify."""
+    chain = walk_matrix(topology, walk, lazy=lazy, avoid=avoid)
+    return chain, restart_law(chain, source, restart)

@@ -1,0 +1,334 @@
+"""The token's walk under peer churn and message loss.
+
+The route is still sampled before any computation, from the run's keys only.
+Availability, delivery and moves do not depend on the data, so the number of visits is
+known when the noise is calibrated.
+
+* A message is resent in every round until it arrives.
+* If the next holder is unreachable for ``token_timeout`` rounds, another available
+  neighbour is sampled; a departure is known immediately.
+* If the holder has left, or is down for ``token_timeout`` rounds, the latest available
+  predecessor resumes from the copy that it saved before sending. The lost steps are
+  repeated: the budget of their noised visits stays spent, and a repeated visit is a new
+  release with fresh noise.
+* Each such recovery starts a new generation of the token. A returning peer reads the
+  messages that its neighbours hold for it before it sends anything, so an older token
+  is recognized by its request and generation, and dropped.
+* A restart follows a shortest path that avoids departed peers.
+* Once the requester has left, there are no more restarts.
+"""
+
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+import numpy as np
+from scipy.sparse import csr_array
+
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.messages.delivery_times import PlannedSend, arrival_round
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.random_walks import shortest_path
+
+
+@dataclass
+class TokenGenerations:
+    """The newest token generation of each request that a peer knows."""
+
+    newest: dict[str, int] = field(default_factory=dict)
+
+    def accepts(self, request_id: str, generation: int) -> bool:
+        """Record a token's generation; return False if a newer one replaced it."""
+        if generation < self.newest.get(request_id, 0):
+            return False
+        self.newest[request_id] = generation
+        return True
+
+
+@dataclass(frozen=True, kw_only=True)
+class Hop:
+    """One hop of the token.
+
+    Attributes:
+        holder: The peer that holds the token.
+        parent: The hop whose model it continues from; -1 at the start.
+        restarted: Whether the token arrived by a restart.
+        generation: The token's generation.
+        round: Network round in which the holder does its step.
+        messages: Number of transmissions, including copies.
+    """
+
+    holder: int
+    parent: int
+    restarted: bool
+    generation: int
+    round: int
+    messages: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class FaultyWalk:
+    """The route of a token in a network with faults.
+
+    Attributes:
+        hops: All T hops in order; the first is at the source.
+        sends: Every transmission of the token.
+        last: The hop whose model is broadcast.
+        end: Network round after the walk.
+        dropped: Older tokens that reappeared and were dropped.
+    """
+
+    hops: tuple[Hop, ...]
+    sends: tuple[PlannedSend, ...]
+    last: int
+    end: int
+    dropped: int
+
+    @property
+    def kept(self) -> frozenset[int]:
+        """Hops whose model is later resumed from or broadcast."""
+        again = {h.parent for k, h in enumerate(self.hops) if h.parent != k - 1}
+        return frozenset(again | {self.last})
+
+    @property
+    def generations(self) -> int:
+        """Number of token generations, including replaced ones."""
+        return 1 + max(h.generation for h in self.hops)
+
+
+class FaultyWalkSampler:
+    """Sample a walk under faults, round by round."""
+
+    def __init__(
+        self,
+        draws: FaultRealization,
+        topology: Topology,
+        chain: csr_array,
+        source: int,
+        *,
+        clock: int,
+        restart: float,
+        avoids: bool,
+        relays: bool,
+        request_id: str,
+        generator: np.random.Generator,
+    ) -> None:
+        """Start at the source."""
+        self._draws, self._topology, self._chain = draws, topology, chain
+        self._source, self._restart = source, restart
+        self._avoids, self._relays = avoids, relays
+        self._request, self._generator = request_id, generator
+        self._timeout, self._patience = draws.plan.token_timeout, draws.plan.patience
+        self._clock, self._generation, self._dropped = clock, 0, 0
+        self._known = TokenGenerations()
+        self._sends: list[PlannedSend] = []
+        self._hops = [self._hop(source, parent=-1, restarted=True, begun=0)]
+        self._at = 0
+        self._abandoned: list[tuple[int, int, int]] = []  # peer, generation, from round
+
+    def walk(self, hops: int, most_visits: int | None) -> FaultyWalk:
+        """Return the walk; it ends early if stuck for ``patience`` rounds."""
+        visits = 1
+        while len(self._hops) < hops:
+            if not self._ensure_holder_available():
+                break
+            coin, place, *spare = self._generator.random(4)
+            restarts = bool(coin < self._restart) and not self._has_left(self._source)
+            target = self._source if restarts else self._next_peer(float(place))
+            counts = target == self._source and (restarts or not self._relays)
+            if counts and visits == most_visits:
+                break
+            begun = len(self._sends)
+            if not self._send_token(target, restarts):
+                if not self._ensure_holder_available():
+                    continue
+                detour = self._other_available_neighbour(target, float(spare[0]))
+                restarts = False
+                if detour is None or not self._send_token(detour, restarts):
+                    if not self._wait_one_round():
+                        break
+                    continue
+                target = detour
+                counts = target == self._source and not self._relays
+                if counts and visits == most_visits:
+                    break
+            self._hops.append(
+                self._hop(target, parent=self._at, restarted=restarts, begun=begun)
+            )
+            self._at = len(self._hops) - 1
+            visits += counts
+        self._ensure_holder_available()
+        self._count_stale_tokens()
+        return FaultyWalk(
+            hops=tuple(self._hops),
+            sends=tuple(self._sends),
+            last=self._at,
+            end=self._clock,
+            dropped=self._dropped,
+        )
+
+    # --- holders ---------------------------------------------------------------------
+
+    def _hop(self, holder: int, *, parent: int, restarted: bool, begun: int) -> Hop:
+        """Return a hop that starts now; its step waits for a straggler."""
+        accepted = self._known.accepts(self._request, self._generation)
+        assert accepted, "the newest token was dropped"
+        t = self._clock
+        while not self._draws.at(t).works[holder]:
+            slow = self._draws.at(t).up[holder]
+            if t - self._clock >= (self._patience if slow else self._timeout):
+                break
+            t += 1
+        else:
+            self._clock = t
+        return Hop(
+            holder=holder,
+            parent=parent,
+            restarted=restarted,
+            generation=self._generation,
+            round=self._clock,
+            messages=len(self._sends) - begun,
+        )
+
+    def _ensure_holder_available(self) -> bool:
+        """Wait for the holder or fall back to an earlier one; False if none is up."""
+        begin = self._clock
+        while not self._is_up(self._holder):
+            waited = self._clock - begin
+            if self._has_left(self._holder) or waited >= self._timeout:
+                back = self._hops[self._at].parent
+                while back >= 0 and not self._is_up(self._hops[back].holder):
+                    back = self._hops[back].parent
+                if back >= 0:
+                    self._start_new_token_generation(self._holder)
+                    self._at = back
+                    return True
+                if waited >= self._patience or self._all_copy_holders_left():
+                    return False
+            self._clock += 1
+        return True
+
+    def _all_copy_holders_left(self) -> bool:
+        """Return whether every peer with a copy to resume from has left."""
+        at = self._at
+        while at >= 0:
+            if not self._has_left(self._hops[at].holder):
+                return False
+            at = self._hops[at].parent
+        return True
+
+    def _wait_one_round(self) -> bool:
+        """Let a round pass; False once nothing has moved for ``patience`` rounds."""
+        self._clock += 1
+        return self._clock - self._hops[-1].round <= self._patience
+
+    def _start_new_token_generation(self, peer: int) -> None:
+        """Start a new generation; the peer may return with the old token."""
+        self._abandoned.append((peer, self._generation, self._clock))
+        self._generation += 1
+        self._known.accepts(self._request, self._generation)
+
+    def _count_stale_tokens(self) -> None:
+        """Count the older tokens whose holders came back during the walk."""
+        for peer, generation, begin in self._abandoned:
+            back = any(self._draws.at(t).up[peer] for t in range(begin, self._clock))
+            if back and not self._known.accepts(self._request, generation):
+                self._dropped += 1
+
+    # --- moves -----------------------------------------------------------------------
+
+    def _next_peer(self, place: float) -> int:
+        """Return the next peer according to the transition matrix."""
+        begin, end = self._chain.indptr[self._holder : self._holder + 2]
+        reached = np.cumsum(self._chain.data[begin:end])
+        step = int(np.searchsorted(reached, place * reached[-1], side="right"))
+        return int(self._chain.indices[begin + min(step, end - begin - 1)])
+
+    def _other_available_neighbour(self, failed: int, place: float) -> int | None:
+        """Return another available neighbour, sampled uniformly, or None."""
+        near = [
+            j
+            for j in sorted(self._topology.graph.neighbors(self._holder))
+            if j != failed
+            and self._is_up(j)
+            and not (self._avoids and j == self._source)
+        ]
+        return near[int(place * len(near))] if near else None
+
+    def _send_token(self, target: int, restarts: bool) -> bool:
+        """Send the token; True once it has arrived."""
+        here = self._holder
+        if target == here:
+            self._clock += 1
+            return True
+        path = self._shortest_path(target) if restarts else [here, target]
+        if path is None:
+            return False
+        out = False
+        for i, j in pairwise(path):
+            arrived = self._send_over_edge(i, j)
+            out |= arrived is not None
+            if arrived is None:
+                if out:  # a relay has it and may come back with it
+                    self._start_new_token_generation(i)
+                return False
+        return True
+
+    def _shortest_path(self, target: int) -> list[int] | None:
+        """Return a shortest path over peers that have not left; None without one."""
+        left = self._draws.at(self._clock).left
+        if not left.any():
+            return shortest_path(self._topology, self._holder, target)
+        following = {target: target}
+        front = [target]
+        while front and self._holder not in following:
+            reached: dict[int, int] = {}
+            for near in front:  # ascending: the lowest index wins
+                for i in sorted(self._topology.graph.neighbors(near)):
+                    if not left[i] and i not in following:
+                        reached.setdefault(i, near)
+            following |= reached
+            front = sorted(reached)
+        if self._holder not in following:
+            return None
+        path = [self._holder]
+        while path[-1] != target:
+            path.append(following[path[-1]])
+        return path
+
+    def _send_over_edge(self, source: int, target: int) -> int | None:
+        """Send over one edge until it arrives or the timeout ends."""
+        first = True
+        coming: int | None = None
+        for _ in range(self._timeout):
+            if self._has_left(target) or self._has_left(source):
+                break
+            if self._is_up(source):
+                came = arrival_round(self._draws, self._clock, source, target)
+                self._sends.append(
+                    PlannedSend(
+                        round=self._clock,
+                        source=source,
+                        target=target,
+                        arrived=came,
+                        copy=not first,
+                    )
+                )
+                first = False
+                if came >= 0:
+                    coming = came if coming is None else min(coming, came)
+            self._clock += 1
+            if coming is not None and coming < self._clock:
+                return coming
+        if coming is not None:  # in flight but too late: it will be dropped
+            self._start_new_token_generation(target)
+        return None
+
+    @property
+    def _holder(self) -> int:
+        return self._hops[self._at].holder
+
+    def _is_up(self, peer: int) -> bool:
+        return bool(self._draws.at(self._clock).up[peer])
+
+    def _has_left(self, peer: int) -> bool:
+        return bool(self._draws.at(self._clock).left[peer])

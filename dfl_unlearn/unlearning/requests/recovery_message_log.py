@@ -1,0 +1,118 @@
+"""Message logging for the training rounds that follow a request."""
+
+import math
+from collections import defaultdict
+from dataclasses import replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.events.scheduler import EventPlanner, SentMessage
+from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
+from dfl_unlearn.engine.messages.log import EventDrivenRounds
+from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
+from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
+from dfl_unlearn.engine.rounds.least_squares_backend import (
+    is_closed_form,
+    log_closed_form_round,
+)
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
+from dfl_unlearn.engine.trainers.interface import message_bytes
+from dfl_unlearn.simulation.simulator import samples_per_round
+from dfl_unlearn.topology.graph import Topology
+
+
+def log_cost_without_training(
+    setup: EngineSetup,
+    state: PeerState | None,
+    rounds: int,
+    transport: Transport,
+    *,
+    kind: str = "training",
+    working: NDArray[np.bool_] | None = None,
+) -> int:
+    """Log some rounds' work and messages without training; count sample gradients.
+
+    ``state`` None means retraining from scratch, under the original faults.
+    ``working``, shape ``(N,)``, selects the peers whose steps count; None is all.
+    """
+    if rounds == 0:
+        return 0
+    config = setup.config
+    everyone = sample_gradients_per_round(setup.data, config)
+    each = everyone if working is None else everyone * working
+    if isinstance(config.trainer, EventTrainer):
+        return _log_event_driven_rounds(setup, state, rounds, transport, kind, each)
+    payload = message_bytes(config, setup.model.size)
+
+    def network(t: int) -> Topology | None:
+        return None if config.schedule is None else setup.schedule.at(t)
+
+    first, solving = 0 if state is None else state.round, 0
+    if is_closed_form(config, first):
+        solving = round(
+            float(
+                log_closed_form_round(setup)
+                .log.sample_gradients_per_peer(len(each))
+                .sum()
+            )
+        )
+        log_closed_form_round(setup, transport)
+        first, rounds = 1, rounds - 1
+    for t in range(first, first + rounds):
+        transport.work(each)
+        if isinstance(transport, FaultyTransport):
+            met = t if state is None else transport.clock
+            transport.exchange(kind, payload, network=network(met), again=met)
+        else:
+            transport.exchange(kind, payload, network=network(t))
+    gradients = rounds * samples_per_round(setup.data, config)
+    if working is None:
+        return solving + gradients
+    return solving + int(np.rint(gradients * each.sum() / max(everyone.sum(), 1.0)))
+
+
+def retain_set_engine_setup(run: TrainedRun, data: PeerData) -> EngineSetup:
+    """Return the engine setup for continuing a run on the retain set."""
+    return replace(run.setup, data=data, ahead=run.ahead)
+
+
+def _log_event_driven_rounds(
+    setup: EngineSetup,
+    state: PeerState | None,
+    rounds: int,
+    transport: Transport,
+    kind: str,
+    each: NDArray[np.float64],
+) -> int:
+    planner = (
+        EventPlanner(setup, state.slots, state.round) if state else EventPlanner(setup)
+    )
+    log, length = transport.log, planner.timing.period_s
+    first, samples = len(log.transfers), np.zeros(len(each))
+    for _ in range(rounds):
+        period = planner.plan()
+        samples += period.count_turns_per_peer(len(each)) * each
+        by_size = defaultdict(list)
+        for sent in period.messages:
+            by_size[sent.nbytes].append(sent)
+        for nbytes, alike in by_size.items():
+            edges = [(sent.source, sent.target) for sent in alike]
+            late = [_rounds_in_flight(sent, length) for sent in alike]
+            transport.planned(kind, edges, nbytes - HEADER_BYTES, late)
+        if isinstance(transport, FaultyTransport):
+            transport.clock += 1
+    log.paced.append(
+        EventDrivenRounds(tuple(log.transfers[first:]), samples, rounds * length)
+    )
+    return round(float(samples.sum()))
+
+
+def _rounds_in_flight(sent: SentMessage, period_s: float) -> int:
+    if math.isinf(sent.due_s):
+        return -1
+    return max(0, int(sent.due_s / period_s) - (sent.round - 1))

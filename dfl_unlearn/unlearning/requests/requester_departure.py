@@ -1,0 +1,87 @@
+"""Requests whose requester leaves the network.
+
+A protocol that only trains does so on ``network_after``, and declares this with the
+class attribute ``without_requester``. In any other protocol the peer participates as a
+relay and leaves once the request is executed. Dropping its model reads no data, so the
+protocol's guarantee still holds. In both cases the objective is the mean over the
+remaining peers.
+
+The trainer state is reset: gradient trackers sum to the gradients, and push-sum weights
+to N, only if the departing peer is included, and its messages may still be in flight.
+"""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from dfl_unlearn._core import peer_names
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
+
+if TYPE_CHECKING:
+    from dfl_unlearn.unlearning.contracts import Outcome
+
+
+def without_departing_peer(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
+    """Return the run on the post-request topology, with its data unchanged."""
+    if not request.leaves:
+        return run
+    return replace(
+        run,
+        topology=run.network_after(request),
+        state=reset_trainer_state(run.state, run.config),
+    )
+
+
+def check_reference_peers(
+    run: TrainedRun, request: ForgetRequest, reference: TrainedRun
+) -> None:
+    """Reject a reference trained with other peers than those that remain."""
+    left = run.network_after(request).left
+    if reference.topology.left != left:
+        raise InvalidArgumentError(
+            f"reference: must be trained without the peers {list(left)}, which leave "
+            f"or have left, got a run without {list(reference.topology.left)}; pass "
+            "reference=True, or leave_out(run, request)"
+        )
+
+
+def drop_departed_peers(outcome: "Outcome") -> "Outcome":
+    """Remove the state of departing and departed peers from an outcome."""
+    left = outcome.topology.left
+    if not left:
+        return outcome
+    outcome = replace(
+        outcome,
+        state=outcome.state.without(left),
+        personal={i: kept for i, kept in outcome.personal.items() if i not in left},
+    )
+    if not outcome.request.leaves:
+        return outcome
+    before, after, claim = outcome.run.topology, outcome.topology, outcome.certificate
+    who = peer_names.format_peer(before.labels, outcome.request.requester)
+    if claim is not None:
+        when = (
+            "left first and does not participate"
+            if getattr(outcome.protocol, "without_requester", False)
+            else "participates until the request is executed and then leaves"
+        )
+        claim = replace(
+            claim,
+            notes=(
+                *claim.notes,
+                f"{who} {when}, also in the reference without its data",
+            ),
+            exposure=(*claim.exposure, f"{who} leaves with the models that it held"),
+        )
+    note = (
+        f"The network continues without {who}: {len(after.members)} peers, spectral "
+        f"gap {after.spectral_gap:.3g} instead of {before.spectral_gap:.3g}."
+    )
+    return replace(
+        outcome,
+        state=reset_trainer_state(outcome.state, outcome.run.config),
+        certificate=claim,
+        info={**outcome.info, "note_departure": note},
+    )
