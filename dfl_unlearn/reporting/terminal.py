@@ -30,7 +30,8 @@ def training_result_lines(trained: TrainedRun) -> list[str]:
     part = describe_scored_test_samples(trained)
     return [
         f"TRAINED  {peers} peers, {trained.state.round} rounds, "
-        f"{trained.info['seconds']:.2f} s: {trained.rising_score} {last.mean():.4f} "
+        f"{trained.info['seconds']:.2f} s of wall time: "
+        f"{trained.rising_score} {last.mean():.4f} "
         f"(worst peer {last.min():.4f})",
         *(
             [f"         {part}; evaluate_rows='all' uses the whole test set"]

@@ -55,7 +55,7 @@ class Reach:
             return f"{self.reached} of {self.peers} peers {end}"
         first = f"all peers by round {self.everybody}"
         low, high = (f"{percent / self.peers:.3g} %" for percent in (10, 50))
-        held = f"every peer has held at least {low} of its influence"
+        held = f"every model has received {low} of the total effect"
         if self.tenth is None:
             return f"{first}, but not {held} {end}"
         if self.half is None:

@@ -100,7 +100,7 @@ def test_a_certified_claim_has_its_numbers_and_no_reasons():
         "had the forget set"
     )
     assert third.startswith(
-        "  not covered: observers who also hold a model from before"
+        "  not covered: observers who kept a model from before"
     )
     assert given.summary == (first, second, third)
     assert "accountant: exact_gaussian" in text

@@ -18,7 +18,7 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-TENTH = "every peer has held at least 3.33 % of its influence"
+TENTH = "every model has received 3.33 % of the total effect"
 
 
 @pytest.mark.parametrize(

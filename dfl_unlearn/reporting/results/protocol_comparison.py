@@ -34,7 +34,7 @@ MOST_NAMED = 5
 COSTS = {
     "gradients": "per-sample gradient evaluations of all peers",
     "bytes": "total size of all messages",
-    "peers": "number of peers that compute, which may include the requester",
+    "peers": "number of peers that compute, which may include the forgotten peer",
     "time": "duration on the simulated network, not wall time",
 }
 """Names and descriptions of the cost columns."""
