@@ -1,5 +1,6 @@
 """Shared fixtures: tests/ on the path for the oracles, tiny networks and data."""
 
+import gc
 import os
 import sys
 from collections import defaultdict
@@ -26,7 +27,7 @@ settings.load_profile("untimed")
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Derive the marks ``long`` and ``slow``, and start with the longest fixture."""
+    """Derive the marks ``long`` and ``slow`` from the other marks."""
     covered = defaultdict(set)
     for item in items:
         if any(map(item.get_closest_marker, ("ray", "browser", "data"))):
@@ -38,8 +39,6 @@ def pytest_collection_modifyitems(items):
             if seen and values <= seen:
                 item.add_marker(pytest.mark.slow)
             seen |= values | {"ran"}
-    # Otherwise one worker would build the site while the other has nothing left to do.
-    items.sort(key=lambda item: "site" not in getattr(item, "fixturenames", ()))
 
 
 def parameter_values(callspec, names):
@@ -49,3 +48,9 @@ def parameter_values(callspec, names):
         for name, value in callspec.params.items()
         if names is None or name in names
     }
+
+
+def pytest_collection_finish():
+    """Keep imported libraries and collected tests out of every garbage collection."""
+    gc.freeze()
+    gc.set_threshold(20_000)

@@ -17,6 +17,8 @@ DOCUMENTS = sorted(
 )
 # As in pyproject.toml: importing Flower imports typer, which uses old names of click.
 WARNINGS = ("-W", "error", "-W", "ignore:'click:DeprecationWarning")
+# Pages whose code runs for every change; each page needs a process of its own.
+FIRST_READ = {"README.md", "first-steps.md", "adding.md"}
 RUN_BLOCKS = """
 import json, os, sys, traceback
 answers = {}
@@ -88,7 +90,12 @@ def answers(tmp_path_factory):
 @pytest.mark.parametrize(
     ("path", "line"),
     [
-        pytest.param(path, line, id=f"{path.relative_to(ROOT)}:{line}")
+        pytest.param(
+            path,
+            line,
+            id=f"{path.relative_to(ROOT)}:{line}",
+            marks=() if path.name in FIRST_READ else pytest.mark.slow,
+        )
         for path, line, _ in runnable()
         if path != ROOT / "topologies/README.md"  # loads a file that the reader has
     ],

@@ -75,6 +75,7 @@ def test_a_folder_with_other_files_is_refused_and_left_alone(tmp_path):
     assert [path.name for path in tmp_path.rglob("*")] == ["source", "thesis.tex"]
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.parametrize("recipe", SAYS)
 def test_a_recipe_is_shown_with_its_output_and_a_picture(site, recipe):
@@ -85,12 +86,14 @@ def test_a_recipe_is_shown_with_its_output_and_a_picture(site, recipe):
     assert page.select("img.sphx-glr-single-img")
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_the_reference_links_to_every_name(site):
     links = read(site / "reference" / "index.html").select("td:first-child a")
     assert ["__version__", *(link.text for link in links)] == dfl_unlearn.__all__
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_pages_load_nothing_from_elsewhere_and_link_to_what_is_there(site):
     address = re.compile(r'<(a|img|link|script)\b[^>]*? (?:href|src)="([^"#?]+)')
@@ -104,6 +107,7 @@ def test_pages_load_nothing_from_elsewhere_and_link_to_what_is_there(site):
     ] == []
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 @pytest.mark.browser
 @pytest.mark.skipif(bool(missing()), reason=missing())

@@ -99,9 +99,7 @@ def test_a_certified_claim_has_its_numbers_and_no_reasons():
         "  guarantee: (ε, δ) = (1, 1e-05) indistinguishability from a run that never "
         "had the forget set"
     )
-    assert third.startswith(
-        "  not covered: observers who kept a model from before"
-    )
+    assert third.startswith("  not covered: observers who kept a model from before")
     assert given.summary == (first, second, third)
     assert "accountant: exact_gaussian" in text
     assert "strong convexity = 0.01   proven, held (l2 of the model)" in text

@@ -68,6 +68,7 @@ def curve(rate, noise, steps):
     )
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("rate", RATES)
 @pytest.mark.parametrize("noise", NOISES)
@@ -92,6 +93,7 @@ def test_cross_check_opacus(opacus, rate, noise):
     assert (np.abs(ours - theirs) <= 2e-8 * theirs + cut)[large].all()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("noise", "times"), [(1.0, 1), (5.0, 10), (0.8, 3)])
 def test_cross_check_opacus_without_sampling(opacus, noise, times):
     orders = list(DEFAULT_ORDERS)

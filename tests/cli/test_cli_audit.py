@@ -160,7 +160,7 @@ rewind = 0.5
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_one_rewound_model_goes_through_the_same_door(tmp_path, capsys):
     (tmp_path / "rewound.toml").write_text(REWOUND)
     words = ("--runs", tmp_path, "--replicas", 60, "--gamma", 0.01)

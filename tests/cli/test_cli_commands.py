@@ -391,7 +391,7 @@ def test_help_is_fast_and_loads_no_torch():
         assert command in done.stdout
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_demo_as_json_and_its_outcomes_in_the_order_they_were_made(
     tmp_path, capsys
 ):

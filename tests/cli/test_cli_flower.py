@@ -102,6 +102,7 @@ def test_the_folder_holds_all_and_report_opens_it_without_the_app(tmp_path, caps
     assert "got one with files" in said
 
 
+@pytest.mark.slow
 @pytest.mark.browser
 def test_a_telephone_draws_every_figure_and_the_whole_table(tmp_path):
     view = AppView.of(run_app(new_app(rounds=3)), forget_peer=3)

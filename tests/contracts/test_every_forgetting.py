@@ -156,6 +156,7 @@ def test_nothing_of_the_rows_outlives_a_release(name, case, same_release):
     assert look_alike(CLAIMING[name], *two_worlds(case))
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("case", NOT_PRIVATE)
 def test_nor_at_a_peer_that_is_handed_the_release_late(case, same_release):
     def away_from(t):

@@ -61,6 +61,7 @@ def test_attempts_side_by_side_have_noise_of_their_own():
     check_attempts()
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_requests_in_a_row_have_noise_of_their_own(setting):

@@ -108,7 +108,7 @@ def test_nothing_published_tells_the_forgotten_rows(name):
     compare()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENTRIES)
 def test_a_linearized_network_has_every_claim_of_a_linear_model(name):
     protocol = ENTRIES[name]

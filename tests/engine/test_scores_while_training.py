@@ -100,7 +100,7 @@ def test_the_estimate_of_peers_that_agree_is_their_score(monkeypatch, name):
     params = model.init(RngTree(1)).repeat(30, 1)
     params[:10] = 100.0  # of peers that have left
     true = evaluation_history.peer_scores(model, params, data)
-    blocks = scored_blocks(monkeypatch, "rough_means")
+    blocks = scored_blocks(monkeypatch, "approximate_mean_scores")
     found = sampled_estimate.estimated_scores(
         model, params, data, rng=RngTree(0), left=range(10)
     )

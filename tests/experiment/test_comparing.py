@@ -144,6 +144,7 @@ def test_a_preparation_is_shown_apart_from_the_cost_of_the_request(result, tmp_p
     assert frame.filter(like="preparation").loc["retrain"].isna().all()
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize(
     ("protocol", "expected"),
     [

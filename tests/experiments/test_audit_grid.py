@@ -41,7 +41,7 @@ def test_the_committed_table_is_the_whole_grid_and_sound(grid):
     assert sound(table)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_two_small_configurations_are_not_refuted(grid, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     words = ["--preset", "quick"]

@@ -17,7 +17,12 @@ NAMES = sorted(p.stem for p in SCRIPTS.glob("*.py") if "\nQUICK = " in p.read_te
 # methods.
 SLOW = {
     "attack_methods",
+    "certified_images",
+    "certified_networks",
     "certified_rewind",
+    "deletion_capacity",
+    "gossip_algorithms",
+    "graph_peers",
     "compare_methods",
     "compare_protocols",
     "dilution",

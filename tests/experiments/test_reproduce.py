@@ -58,7 +58,7 @@ def ran_once(script, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_backdoor_table_is_made_once_and_says_what_is_claimed(ran_once):
     written = ran_once("lamri2026", ("table.csv", "summary.csv", "summary.md"), cases=2)
     table = pd.read_csv(BytesIO(written["table.csv"])).set_index(["arm", "method"])

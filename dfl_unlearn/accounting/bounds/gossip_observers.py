@@ -62,7 +62,7 @@ def observable_dp_rounds(
         below 0; at the owner T.
 
     Example:
-        >>> rounds_seen(np.array([0, 1, 2, 3]), 2)
+        >>> observable_dp_rounds(np.array([0, 1, 2, 3]), 2)
         array([2, 2, 1, 0])
     """
     validate.integer(at_least=0, rounds=rounds)

@@ -15,7 +15,6 @@ import numpy as np
 import scipy.sparse as sp
 from numpy.typing import NDArray
 
-from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.engine.failures.byzantine import MessageAttack, MessageAttacker
 from dfl_unlearn.engine.failures.effective_mixing import undelivered_arc_mask
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
@@ -285,6 +284,3 @@ def check_topology_compatibility(
             "not symmetric (the mean moves, also where both directions fail); use "
             "symmetric weights, or d-sgd"
         )
-
-
-forward_moved_names(__name__)

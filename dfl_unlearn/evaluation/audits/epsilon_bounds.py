@@ -83,7 +83,7 @@ def max_auditable_epsilon(
     ``epsilon_lower_bound``.
 
     Example:
-        >>> round(audit_ceiling(1000, 1000, 1e-5, 0.05), 4)
+        >>> round(max_auditable_epsilon(1000, 1000, 1e-5, 0.05), 4)
         5.6006
     """
     return epsilon_lower_bound(0, negatives, 0, positives, delta, gamma)
@@ -230,7 +230,7 @@ def per_sample_guarantee(epsilon: float, delta: float) -> tuple[float, float]:
     Requires ``epsilon >= 0`` and ``delta`` in [0, 1).
 
     Example:
-        >>> epsilon, delta = per_bit_claim(1.0, 1e-5)
+        >>> epsilon, delta = per_sample_guarantee(1.0, 1e-5)
         >>> epsilon, round(delta, 14)
         (2.0, 3.718281828e-05)
     """

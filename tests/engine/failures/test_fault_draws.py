@@ -228,7 +228,7 @@ def test_rows_sum_to_one_under_every_policy(policy, seed, p, leave, late, n):
     for t in (0, 1, 2, 7):
         now = found.at(t)
         arcs = found.arcs(t)
-        total = now.mixing.total(arcs)
+        total = now.mixing.summed_over_staleness(arcs)
         assert abs(total.sum(axis=1) - 1).max() <= 1e-12
         assert (total.data >= 0).all()
         if policy == "symmetric_drop":
@@ -254,7 +254,7 @@ def test_push_sum_keeps_the_mean_by_mass():
     for t in range(200):
         now = found.at(t)
         assert np.allclose(now.mass, mass, rtol=0, atol=0)
-        x = now.mixing.total(found.arcs(t)) @ x
+        x = now.mixing.summed_over_staleness(found.arcs(t)) @ x
         mass = now.mixing.mass
         assert mass @ x == pytest.approx(15.0, rel=1e-12)
         assert mass.sum() == pytest.approx(6.0, rel=1e-12)

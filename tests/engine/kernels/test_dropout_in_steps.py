@@ -46,6 +46,7 @@ def test_local_steps_leave_numbers_out_by_the_seed(fields):
     assert not torch.equal(run.state.params, trained(0.0, **fields).state.params)
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_workers_leave_out_what_one_process_does():
     two = ExecutionConfig(engine="ray", workers=2)
@@ -109,6 +110,7 @@ def test_other_draws_stay_with_the_loop(function):
     assert run.info["arithmetic"]["kernel"] == "loop"
 
 
+@pytest.mark.slow
 @pytest.mark.slow
 @pytest.mark.ray
 def test_workers_leave_out_what_one_process_does_under_vmap():

@@ -68,6 +68,7 @@ def both(model, config=CONFIG):
     ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("reads", ["all", "last", "h", "c"])
 @pytest.mark.parametrize(
     "options",

@@ -72,6 +72,7 @@ def test_a_block_may_lose_its_worker_so_often_and_not_once_more(session, monkeyp
     assert "ActorDiedError" in type(caught.value.__cause__).__name__
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_a_run_takes_over_the_workers_of_the_one_before(session):
     def pids(run):

@@ -74,7 +74,7 @@ def test_half_of_the_noise_is_refuted(run, monkeypatch):
     )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_sensitivity_that_is_too_small_is_refuted_by_the_shift(run, monkeypatch):
     right = certificate.trajectory_sensitivity
 
@@ -88,7 +88,7 @@ def test_a_sensitivity_that_is_too_small_is_refuted_by_the_shift(run, monkeypatc
     assert found.shift_measured > 2 * found.claim.sensitivity
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_steps_on_forgotten_rows_in_place_of_kept_ones_are_refuted(run, monkeypatch):
     right = base_variant.local_task
 
@@ -104,7 +104,7 @@ def test_steps_on_forgotten_rows_in_place_of_kept_ones_are_refuted(run, monkeypa
     assert found.shift_measured > 2 * found.claim.sensitivity
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_noise_alone_can_be_measured(run):
     found = audit_noise_std(run, REQUEST, AtPeer(method=METHOD))
     assert found.verdict == "consistent"
@@ -163,13 +163,13 @@ def test_a_network_that_goes_back_together_is_audited_too(monkeypatch):
     assert broken.shift_holds is False
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_float32_is_audited_too():
     found = audit(opposed_run(dtype="float32"), noise_check=False)
     assert found.verdict == "consistent"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_same_audit_gives_the_same_counts(run):
     first, again = (audit(run, replicas=40, noise_check=False) for _ in range(2))
     assert first.to_json() == again.to_json()

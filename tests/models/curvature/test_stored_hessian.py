@@ -86,7 +86,7 @@ def test_the_oracle_values():
     assert a_priori(5, 200, 0.05) == pytest.approx(8.331062, rel=1e-6)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_error_never_exceeds_the_bound_on_1000_random_problems():
     draws, ratios = np.random.default_rng(7), []
     for _ in range(1000):

@@ -95,6 +95,7 @@ def test_a_certificate_is_three_lines_until_it_is_unfolded(browser, file):
         assert "strong convexity" in claims.first.inner_text()
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("mode", ["exact", "mixing_power"])
 def test_every_figure_and_sentence_follows_the_chosen_peer(
     browser, tmp_path, monkeypatch, mode
@@ -151,6 +152,7 @@ def check_figures(page, trace):
     assert np.rint(tenth["x"]).tolist() == trace.hops.tolist()
 
 
+@pytest.mark.slow
 def test_the_last_of_quick_choices_stays_through_a_change_of_theme(browser, file):
     with opened(browser, file) as page:
         page.js("Promise.all([2, 5, 3].map(page.choosePeer))")
@@ -190,6 +192,7 @@ def test_the_slider_changes_colours_and_words(browser, file):
         assert page.js(DRAWN) != filled
 
 
+@pytest.mark.slow
 def test_play_moves_through_the_rounds_and_stops(browser, file):
     with opened(browser, file) as page:
         page.tab.locator(".round").fill("0")
@@ -293,6 +296,7 @@ def test_bytes_are_sorted_by_their_size_not_by_their_digits(browser, file):
     assert sizes == pytest.approx([900, 431e3, 1.8e6, 2e9])
 
 
+@pytest.mark.slow
 def test_the_button_and_the_system_change_the_theme_of_page_and_figures(browser, file):
     ink = "getComputedStyle(document.querySelector('#accuracy .xtick text')).fill"
     paper = "getComputedStyle(document.body).backgroundColor"
@@ -321,6 +325,7 @@ def test_a_narrow_window_scrolls_tables_and_never_the_page(browser, file):
         )
 
 
+@pytest.mark.slow
 def test_printing_shows_every_figure_in_light_colours_and_no_controls(browser, file):
     with opened(browser, file, theme="dark") as page:
         page.js("page.fitToPaper(true)")

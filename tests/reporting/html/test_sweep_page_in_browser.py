@@ -136,6 +136,7 @@ def test_a_heading_sorts_its_table_with_the_keyboard(browser, file):
         assert head.get_attribute("aria-sort") == "ascending"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("theme", ["light", "dark"])
 def test_a_small_screen_needs_no_scrolling_sideways(browser, file, theme):
     with opened(browser, file, width=400, theme=theme) as page:

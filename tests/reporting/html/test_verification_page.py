@@ -36,6 +36,7 @@ class Reader(HTMLParser):
         assert self.open.pop() == tag
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_the_page_has_all_pictures_inside_and_nothing_outside(kind, tmp_path):

@@ -137,7 +137,7 @@ def test_the_same_seed_gives_the_same_bits(deep, curvature):
     assert first.certificate == second.certificate
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_other_draws_give_another_series_but_the_same_claim(convex):
     protocol = NewtonFisher(curvature="lissa", residual_cap=0.05, newton_steps_max=60)
     other = ForgetRequest.samples(peer=1, indices=[0, 4], request_id="again")

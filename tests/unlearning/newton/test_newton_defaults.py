@@ -226,6 +226,7 @@ class Mixed(nn.Module):
         return self.last(x + self.twice(self.twice(x)))
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("loss", ["cross-entropy", nn.MultiMarginLoss()])
 def test_any_layers_and_losses_are_taken(loss):

@@ -331,6 +331,7 @@ def one_noise(monkeypatch):
     )
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.usefixtures("one_noise")
 @pytest.mark.parametrize(

@@ -441,7 +441,7 @@ def contracting(**options):
     return one_peer(x, y, model, learning_rate=1.0, rounds=1000, every=100, **options)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_float64_rounds_too():
     """A noise of the idealized bound would be below what rounding moves the end by."""
     run = contracting()

@@ -106,6 +106,7 @@ def assert_same_attempt(place, clean):
 # --- unlearn, killed and asked again ------------------------------------------------
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "step"),
@@ -373,6 +374,7 @@ def everything(folder):
     }
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("keep", [False, True])
 @pytest.mark.parametrize("step", EACH)
