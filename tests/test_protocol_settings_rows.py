@@ -3,7 +3,7 @@
 import json
 
 from dfl_unlearn.experiment import (
-    experiment_from_dict,
+    read_experiment,
     resume_experiment,
     run_experiment,
 )
@@ -33,7 +33,7 @@ def metric_rows(folder):
 
 
 def test_a_kill_between_rows_that_look_alike_loses_none(tmp_path):
-    experiment = experiment_from_dict(json.loads(json.dumps(TABLE)))
+    experiment = read_experiment(json.loads(json.dumps(TABLE)))
     run, _, _ = run_experiment(experiment, tmp_path)
     whole = metric_rows(run.folder)
     costs = [value for metric, _, _, value in whole if metric == "cost-rounds"]
@@ -49,7 +49,7 @@ def test_a_kill_between_rows_that_look_alike_loses_none(tmp_path):
 
 
 def test_nothing_is_written_twice(tmp_path):
-    experiment = experiment_from_dict(json.loads(json.dumps(TABLE)))
+    experiment = read_experiment(json.loads(json.dumps(TABLE)))
     run, _, _ = run_experiment(experiment, tmp_path)
     whole = metric_rows(run.folder)
     for _ in range(2):

@@ -18,13 +18,13 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
 )
 from dfl_unlearn.experiment import (
-    experiment_from_dict,
-    experiment_to_dict,
     load_experiment,
-    read_stored_experiment,
+    read_experiment,
+    read_stored,
     resolved_requests,
     resume_experiment,
     run_experiment,
+    to_config,
 )
 from dfl_unlearn.experiment.sweeps import Sweep, case_name, run_sweep
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
@@ -90,11 +90,11 @@ def test_cases_have_the_names_that_version_0_1_0_gave_them():
 
 def test_a_stored_experiment_keeps_a_default_that_is_another_one_by_now():
     table = {"data": {"use": "breast-cancer"}}
-    now = experiment_from_dict(table)
-    then = read_stored_experiment(table)
+    now = read_experiment(table)
+    then = read_stored(table)
     assert then.data.fields == {"statistics": "train"} != now.data.fields
-    assert experiment_from_dict(experiment_to_dict(then)) == then
-    assert experiment_from_dict(experiment_to_dict(now)) == now
+    assert read_experiment(to_config(then)) == then
+    assert read_experiment(to_config(now)) == now
     assert case_name(then) != case_name(now)
 
 
@@ -108,7 +108,7 @@ def test_a_run_folders_own_file_means_what_its_run_did(tmp_path, beside, meant):
 
 def test_an_experiment_of_a_later_format_is_refused():
     with pytest.raises(ConfigError, match="format must be 1, got 7; read it with the"):
-        experiment_from_dict({"format": 7})
+        read_experiment({"format": 7})
 
 
 def test_a_sweep_of_version_0_1_0_gets_more_cases_of_the_same_meaning(tmp_path):
@@ -152,11 +152,9 @@ def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
     assert form_of(last) == stored
     assert protocol_of(form_of(FineTune())) == FineTune()
     forget = [{"kind": "peer", "peer": 1}]
-    then = read_stored_experiment(
-        {"forget": forget, "unlearning": [stored, {"use": "fine-tune"}]}
-    )
+    then = read_stored({"forget": forget, "unlearning": [stored, {"use": "fine-tune"}]})
     assert then.unlearning == (last, FineTune())  # the second was added by a user
-    assert experiment_from_dict(experiment_to_dict(then)) == then
+    assert read_experiment(to_config(then)) == then
 
 
 @pytest.mark.parametrize("as_object", [False, True])
@@ -169,12 +167,12 @@ def test_a_sweep_begun_at_the_last_rate_is_continued_at_it(tmp_path, as_object):
             "unlearning": [{"use": "fine-tune", "rounds": 1, **fields}],
             "evaluation": {"metrics": ["test-accuracy"], "reference": False},
         }
-        base = experiment_from_dict(base) if as_object else base
+        base = read_experiment(base) if as_object else base
         return Sweep(base=base, axes={"training.rounds": [2]}, seeds=seeds)
 
     def rates(place):
         configs = (json.loads(p.read_text()) for p in place.glob("cases/*/config.json"))
-        return [read_stored_experiment(c).unlearning[0].learning_rate for c in configs]
+        return [read_stored(c).unlearning[0].learning_rate for c in configs]
 
     old, new = tmp_path / "old", tmp_path / "new"
     run_sweep(sweep([0], learning_rate="last"), old)
@@ -215,7 +213,7 @@ def write_ring(peers):
 
 
 def experiment():
-    return experiment_from_dict(
+    return read_experiment(
         {
             "name": "kept",
             "topology": {"use": "files/ring.edges"},

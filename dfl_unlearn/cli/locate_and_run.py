@@ -189,12 +189,12 @@ def build_protocol_or_method(kind: Any, fields: Sequence[str] | None, name: str)
     """Build a protocol or method from ``field=value`` arguments."""
     from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
     from dfl_unlearn._core.files.config_file import parse_override
-    from dfl_unlearn.experiment import set_nested_value
+    from dfl_unlearn.experiment import override
     from dfl_unlearn.unlearning.protocol_json import REGISTRIES
 
     given: dict[str, Any] = {}
     for text in fields or ():
-        set_nested_value(given, *parse_override(text))
+        override(given, *parse_override(text))
     return parse_dataclass_strict(kind, given, name, registries=REGISTRIES)
 
 

@@ -6,24 +6,24 @@ detected without training is raised before anything is written.
 """
 
 from dfl_unlearn.experiment.build_components import (
-    build_topology_data_model,
+    build_parts,
     check_requests,
     resolved_requests,
 )
 from dfl_unlearn.experiment.config_files import (
     FORMAT,
-    experiment_from_dict,
-    experiment_to_dict,
     load_experiment,
-    read_stored_experiment,
+    read_experiment,
+    read_stored,
+    to_config,
 )
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.demo import DEMO
-from dfl_unlearn.experiment.overrides import set_nested_value
+from dfl_unlearn.experiment.overrides import override
 from dfl_unlearn.experiment.runner import (
+    observers_of,
     resume_experiment,
     run_experiment,
-    stored_callbacks,
     unfinished_experiment,
 )
 
@@ -31,16 +31,16 @@ __all__ = [
     "DEMO",
     "FORMAT",
     "Experiment",
-    "build_topology_data_model",
+    "build_parts",
     "check_requests",
-    "experiment_from_dict",
-    "experiment_to_dict",
     "load_experiment",
-    "read_stored_experiment",
+    "observers_of",
+    "override",
+    "read_experiment",
+    "read_stored",
     "resolved_requests",
     "resume_experiment",
     "run_experiment",
-    "set_nested_value",
-    "stored_callbacks",
+    "to_config",
     "unfinished_experiment",
 ]

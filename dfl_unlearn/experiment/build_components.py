@@ -27,7 +27,7 @@ from dfl_unlearn.unlearning.contracts import label_of
 _last_network: dict[tuple[str | None, str], Topology] = {}
 
 
-def build_topology_data_model(
+def build_parts(
     experiment: Experiment,
     *,
     max_graph_mb: int | None = None,

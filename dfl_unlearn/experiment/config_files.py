@@ -30,9 +30,9 @@ from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import (
     ConfigError,
 )
-from dfl_unlearn.experiment.build_components import build_topology_data_model
+from dfl_unlearn.experiment.build_components import build_parts
 from dfl_unlearn.experiment.definition import Experiment
-from dfl_unlearn.experiment.overrides import set_nested_value
+from dfl_unlearn.experiment.overrides import override
 from dfl_unlearn.experiment.schema import (
     DataSection,
     GraphForm,
@@ -91,16 +91,16 @@ def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experime
         table = {"format": FORMAT, **table}  # stored by a run; 0.1.0 wrote no format
     for text in overrides:
         keys, value = parse_override(text)
-        set_nested_value(table, keys, value)
-    return experiment_from_dict(table, Path(path).name)
+        override(table, keys, value)
+    return read_experiment(table, Path(path).name)
 
 
-def read_stored_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
+def read_stored(table: Mapping[str, Any], where: str = "") -> Experiment:
     """Build a stored experiment, with the defaults of the version that wrote it."""
-    return experiment_from_dict({"format": FORMAT, **table}, where)
+    return read_experiment({"format": FORMAT, **table}, where)
 
 
-def experiment_from_dict(table: Mapping[str, Any], where: str = "") -> Experiment:
+def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     """Build an experiment from plain tables; see ``load_experiment``.
 
     Args:
@@ -169,8 +169,8 @@ def experiment_from_dict(table: Mapping[str, Any], where: str = "") -> Experimen
     return experiment if graph is None else replace(experiment, topology=graph)
 
 
-def experiment_to_dict(experiment: Experiment) -> dict[str, Any]:
-    """Convert an experiment to tables; the inverse of ``experiment_from_dict``."""
+def to_config(experiment: Experiment) -> dict[str, Any]:
+    """Convert an experiment to tables; the inverse of ``read_experiment``."""
     tables = settings_to_dicts(
         experiment,
         _REGISTRIES.values(),
@@ -198,10 +198,10 @@ def _expand_converge_setting(table: Mapping[str, Any], where: str) -> dict[str, 
     plain = {**table, "training": given}
     if not asked:
         return plain
-    experiment = experiment_from_dict(
+    experiment = read_experiment(
         {**table, "training": {**given, "converge": False}}, where
     )
-    _, data, model = build_topology_data_model(_small_proxy_dataset(experiment))
+    _, data, model = build_parts(_small_proxy_dataset(experiment))
     config = converging(data, model, rounds=given.get("rounds"))
     chosen = settings_to_dicts(config, _REGISTRIES.values())
     own = given.get("local", {})

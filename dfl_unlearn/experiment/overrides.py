@@ -13,7 +13,7 @@ from dfl_unlearn.topology.generators import topologies
 _INDEX = re.compile(r"[0-9]{1,9}")
 
 
-def set_nested_value(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
+def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
     """Set the entry at ``keys`` in nested tables, in place; lists are indexed from 0.
 
     Missing tables along the path are created.

@@ -25,13 +25,13 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.view import evaluate_outcomes
 from dfl_unlearn.experiment.build_components import (
-    build_topology_data_model,
+    build_parts,
     check_requests,
     resolved_requests,
 )
 from dfl_unlearn.experiment.config_files import (
-    experiment_to_dict,
-    read_stored_experiment,
+    read_stored,
+    to_config,
 )
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.run_unlearning import (
@@ -88,15 +88,13 @@ def run_experiment(
         The run, the outcomes, and one table of metrics per outcome.
     """
     occasion = None if index is None else index.occasion
-    parts = build_topology_data_model(
-        experiment, max_graph_mb=max_graph_mb, occasion=occasion
-    )
+    parts = build_parts(experiment, max_graph_mb=max_graph_mb, occasion=occasion)
     plan = plan_training(*parts, experiment.training, experiment.execution)
     check_requests(experiment, *parts)
     if experiment.report.tensorboard:
         check_installed()
     folder = RunFolder.create(runs, experiment.name)
-    config = experiment_to_dict(experiment)
+    config = to_config(experiment)
     with together():
         folder.write_text("config.toml", to_toml(config))
         folder.write_json("config.json", config)
@@ -142,9 +140,7 @@ def resume_experiment(
             "config.json; continue a run of simulate(folder=...) with resume, and "
             "restart an experiment that was killed before it began"
         )
-    experiment = read_stored_experiment(
-        run_folder.read_json("config.json"), "config.json"
-    )
+    experiment = read_stored(run_folder.read_json("config.json"), "config.json")
     if execution is not None:
         experiment = replace(experiment, execution=execution)
     if run_folder.path("manifest.json").is_file():
@@ -153,7 +149,7 @@ def resume_experiment(
             *read_topology_data_model(run_folder.root), experiment.training
         )
     else:
-        parts = build_topology_data_model(experiment, max_graph_mb=max_graph_mb)
+        parts = build_parts(experiment, max_graph_mb=max_graph_mb)
         plan = plan_training(*parts, experiment.training, experiment.execution)
     with run_folder.locked():
         run_folder.remove_leftovers()
@@ -168,9 +164,7 @@ def unfinished_experiment(folder: str | Path) -> Experiment | None:
         trained run has since been replaced by a committed request or extended.
     """
     run_folder = RunFolder(folder)
-    experiment = read_stored_experiment(
-        run_folder.read_json("config.json"), "config.json"
-    )
+    experiment = read_stored(run_folder.read_json("config.json"), "config.json")
     if not experiment.forget:
         return None
     if run_folder.path("manifest.json").is_file():
@@ -180,13 +174,13 @@ def unfinished_experiment(folder: str | Path) -> Experiment | None:
     return experiment
 
 
-def stored_callbacks(folder: str | Path) -> list[Callback]:
+def observers_of(folder: str | Path) -> list[Callback]:
     """Return the callbacks that a run folder's ``config.json``, if any, asks for."""
     run_folder = RunFolder(folder)
     if not run_folder.path("config.json").is_file():
         return []
     config = run_folder.read_json("config.json")
-    return _build_callbacks(read_stored_experiment(config, "config.json"), run_folder)
+    return _build_callbacks(read_stored(config, "config.json"), run_folder)
 
 
 def _run_missing_stages(

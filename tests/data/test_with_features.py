@@ -23,9 +23,9 @@ from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import DataError, DflUnlearnError
 from dfl_unlearn.experiment import (
-    build_topology_data_model,
-    experiment_from_dict,
-    experiment_to_dict,
+    build_parts,
+    read_experiment,
+    to_config,
 )
 
 DIGITS = PeerData.load("digits", peers=4)
@@ -254,13 +254,13 @@ def test_a_head_learns_a_backdoor_and_forgets_it_with_a_certificate(tmp_path):
 
 def test_a_file_gives_the_features_of_the_call():
     table = {"data": {"features": {"use": "random", "width": 16, "whiten": 4}}}
-    experiment = experiment_from_dict({**table, "model": {"use": "head"}})
-    assert experiment_from_dict(experiment_to_dict(experiment)) == experiment
+    experiment = read_experiment({**table, "model": {"use": "head"}})
+    assert read_experiment(to_config(experiment)) == experiment
     same = PeerData.load("digits", peers=8).with_features("random", width=16, whiten=4)
-    assert build_topology_data_model(experiment)[1].fingerprint() == same.fingerprint()
+    assert build_parts(experiment)[1].fingerprint() == same.fingerprint()
     assert experiment.training == converging(same, "head")
     with pytest.raises(DflUnlearnError, match=r"data\.features\.pixels"):
-        experiment_from_dict({"data": {"features": {"use": "resnet18", "pixels": 0}}})
+        read_experiment({"data": {"features": {"use": "resnet18", "pixels": 0}}})
 
 
 def test_a_trigger_is_planted_in_images_and_not_in_their_features():

@@ -14,7 +14,7 @@ from dfl_unlearn.engine import callbacks
 from dfl_unlearn.engine.training.convergence_warnings import convergence_warning
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import ConfigError, InvalidArgumentError
-from dfl_unlearn.experiment import experiment_from_dict, experiment_to_dict
+from dfl_unlearn.experiment import read_experiment, to_config
 from dfl_unlearn.experiment.compare_protocols import compare
 
 DIGITS = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
@@ -78,17 +78,15 @@ def test_rounds_beside_a_config_are_refused():
 
 
 def test_a_file_asks_for_the_same_training_and_its_own_keys_win():
-    experiment = experiment_from_dict({"seed": 2, "training": {"converge": True}})
+    experiment = read_experiment({"seed": 2, "training": {"converge": True}})
     assert experiment.training == converging(DIGITS, "logistic", seed=2)
-    assert experiment_from_dict(experiment_to_dict(experiment)) == experiment
+    assert read_experiment(to_config(experiment)) == experiment
     own = {"converge": True, "rounds": 50, "local": {"optimizer": "adam", "epochs": 1}}
-    config = experiment_from_dict({"model": {"use": "mlp"}, "training": own}).training
+    config = read_experiment({"model": {"use": "mlp"}, "training": own}).training
     assert (config.local.optimizer, config.local.lr_steps[0]) == ("adam", (20, 0.5))
-    assert experiment_from_dict(
-        {"training": {"converge": False}}
-    ) == experiment_from_dict({})
+    assert read_experiment({"training": {"converge": False}}) == read_experiment({})
     with pytest.raises(ConfigError, match="converge: must be true or false, got 1"):
-        experiment_from_dict({"training": {"converge": 1}})
+        read_experiment({"training": {"converge": 1}})
 
 
 def test_a_file_gets_lines_of_progress_with_the_time_left(monkeypatch, capsys):
@@ -116,6 +114,6 @@ def test_reading_a_file_decodes_few_photographs_and_needs_no_extractor(
     monkeypatch.setattr(PeerData, "load", load)
     features = {"features": {"use": "./no-such-folder"}} if model == "head" else {}
     table = {"data": {"use": "cifar10", **features}, "model": {"use": model}}
-    found = experiment_from_dict({**table, "training": {"converge": True}})
+    found = read_experiment({**table, "training": {"converge": True}})
     assert found.data.fields["rows"] is None
     assert found.training.local.learning_rate == (32 if model == "head" else 0.5)

@@ -17,7 +17,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.errors import DataError, InvalidArgumentError
-from dfl_unlearn.experiment import experiment_from_dict, run_experiment
+from dfl_unlearn.experiment import read_experiment, run_experiment
 from dfl_unlearn.models.multi_input import SeveralInputs
 
 X = torch.randn(24, 3, generator=torch.Generator().manual_seed(0))
@@ -49,7 +49,7 @@ def test_a_table_and_a_graph_file_are_paired_by_name(tmp_path):
     (tmp_path / "rows.csv").write_text("".join(["who,x,y\n", *rows]))
     nx.write_gml(nx.path_graph(["bob", "cy", "ann"]), tmp_path / "net.gml")
     table = {"file": str(tmp_path / "rows.csv"), "label": "y", "peer": "who"}
-    experiment = experiment_from_dict(
+    experiment = read_experiment(
         {
             "topology": {"use": str(tmp_path / "net.gml")},
             "data": {"use": "table", **table},

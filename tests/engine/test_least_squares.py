@@ -26,7 +26,7 @@ from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingDataError,
 )
-from dfl_unlearn.experiment import experiment_from_dict, run_experiment
+from dfl_unlearn.experiment import read_experiment, run_experiment
 from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
 
 N, WIDTH = 6, 5
@@ -104,7 +104,7 @@ def test_rounds_after_a_request_are_gossip():
 
 
 def test_an_experiment_file_needs_only_the_names(tmp_path):
-    experiment = experiment_from_dict(
+    experiment = read_experiment(
         {
             "data": {"use": "digits", "features": {"use": "random", "width": 20}},
             "model": {"use": "ridge-head"},
@@ -123,7 +123,7 @@ def test_an_experiment_file_needs_only_the_names(tmp_path):
 def test_an_experiment_file_takes_a_head_on_mnist(model):
     data = {"use": "mnist", "features": {"use": "random"}}
     try:
-        experiment = experiment_from_dict({"data": data, "model": {"use": model}})
+        experiment = read_experiment({"data": data, "model": {"use": model}})
     except MissingDataError as error:
         pytest.skip(str(error))
     assert experiment.training.dtype == "float64"

@@ -12,7 +12,7 @@ from dfl_unlearn.cli import app
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.errors import DependencyError, InvalidArgumentError
 from dfl_unlearn.experiment import (
-    experiment_from_dict,
+    read_experiment,
     resume_experiment,
     run_experiment,
 )
@@ -133,12 +133,12 @@ def test_forgetting_is_written_once_with_its_claim(tmp_path):
 
 
 def test_an_experiment_s_file_asks_for_it_and_going_on_doubles_nothing(tmp_path):
-    watched = experiment_from_dict(json.loads(json.dumps(TABLE)))
+    watched = read_experiment(json.loads(json.dumps(TABLE)))
     plain = {**TABLE, "report": {"figures": [], "html": False}}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         run, _, _ = run_experiment(watched, tmp_path)
-        other, _, _ = run_experiment(experiment_from_dict(plain), tmp_path / "plain")
+        other, _, _ = run_experiment(read_experiment(plain), tmp_path / "plain")
         resume_experiment(run.folder)
     assert run.digest == other.digest
     assert not (other.folder / "tensorboard").exists()
@@ -155,7 +155,7 @@ def test_without_the_package_nothing_is_written(tmp_path, monkeypatch):
     with pytest.raises(DependencyError, match=r"pip install 'dfl-unlearn\[tensorb"):
         TensorBoard(tmp_path)
     with pytest.raises(DependencyError, match="tensorboard"):
-        run_experiment(experiment_from_dict(json.loads(json.dumps(TABLE))), tmp_path)
+        run_experiment(read_experiment(json.loads(json.dumps(TABLE))), tmp_path)
     assert not list(tmp_path.iterdir())
 
 
@@ -165,9 +165,7 @@ def test_a_wrong_interval_is_refused(tmp_path):
 
 
 def test_more_rounds_by_the_command_go_on_in_the_same_curves(tmp_path, monkeypatch):
-    run_experiment(
-        experiment_from_dict({**TABLE, "forget": [], "unlearning": []}), tmp_path
-    )
+    run_experiment(read_experiment({**TABLE, "forget": [], "unlearning": []}), tmp_path)
     monkeypatch.setenv("DFL_UNLEARN_RUNS", str(tmp_path))
     result = CliRunner().invoke(app, ["resume", "watched", "--rounds", "6"])
     assert result.exit_code == 0, result.output

@@ -5,7 +5,7 @@ import torch
 
 from dfl_unlearn.data import subsampled_test_set
 from dfl_unlearn.evaluation import view
-from dfl_unlearn.experiment import experiment_from_dict, run_experiment
+from dfl_unlearn.experiment import read_experiment, run_experiment
 
 
 @pytest.mark.parametrize("name", ["digits", "breast-cancer"])
@@ -13,7 +13,7 @@ def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path)
     monkeypatch.setattr(subsampled_test_set, "MOST", 300)
     monkeypatch.setattr(subsampled_test_set, "LEAST_ROWS", 10)
     monkeypatch.setattr(view, "_QUIET_SECONDS", 0.0)
-    experiment = experiment_from_dict(
+    experiment = read_experiment(
         {
             "topology": {"use": "ring", "n": 6},
             "data": {"use": name},

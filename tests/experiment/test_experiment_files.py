@@ -37,12 +37,12 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import (
     DEMO,
-    build_topology_data_model,
+    build_parts,
     check_requests,
-    experiment_from_dict,
-    experiment_to_dict,
     load_experiment,
+    read_experiment,
     run_experiment,
+    to_config,
 )
 from dfl_unlearn.simulation.folder.run_io import config_from_dict, config_to_dict
 
@@ -225,17 +225,14 @@ def test_yaml_missing_files_and_folders_are_named(tmp_path):
 
 def test_defaults_are_filled_and_come_back_the_same(tmp_path):
     first = load(tmp_path, GOOD)
-    text = to_toml(experiment_to_dict(first))
+    text = to_toml(to_config(first))
     assert load(tmp_path, text, name="again.toml") == first
-    assert (
-        load(tmp_path, json.dumps(experiment_to_dict(first)), name="again.json")
-        == first
-    )
+    assert load(tmp_path, json.dumps(to_config(first)), name="again.json") == first
 
 
 def test_the_demo_comes_back_the_same():
-    demo = experiment_from_dict(DEMO)
-    assert experiment_from_dict(experiment_to_dict(demo)) == demo
+    demo = read_experiment(DEMO)
+    assert read_experiment(to_config(demo)) == demo
 
 
 def test_every_fault_model_comes_back_from_its_file(tmp_path):
@@ -260,7 +257,7 @@ def test_every_fault_model_comes_back_from_its_file(tmp_path):
     assert {fault_models.name_of(m) for m in faults.models} == set(fault_models.names())
     plain = load(tmp_path, GOOD)
     experiment = replace(plain, training=replace(plain.training, faults=faults))
-    text = to_toml(experiment_to_dict(experiment))
+    text = to_toml(to_config(experiment))
     assert "[[training.faults.models]]" in text
     assert load(tmp_path, text, name="faults.toml") == experiment
     assert config_from_dict(
@@ -288,10 +285,10 @@ def test_a_preset_file_stands_for_its_family(tmp_path):
     preset.write_text('generator = "torus"\n[parameters]\nn = 9\n')
     text = GOOD.replace('use = "ring"\nn = 4', f"use = '{preset}'")
     experiment = load(tmp_path, text)
-    assert build_topology_data_model(experiment)[0].n == 9
-    assert experiment_from_dict(experiment_to_dict(experiment)) == experiment
+    assert build_parts(experiment)[0].n == 9
+    assert read_experiment(to_config(experiment)) == experiment
     with pytest.raises(InvalidArgumentError, match=r"topology: .*unknown field 'm'"):
-        build_topology_data_model(load(tmp_path, text, "topology.m=1"))
+        build_parts(load(tmp_path, text, "topology.m=1"))
 
 
 def test_another_name_drops_the_fields_of_the_former(tmp_path):
@@ -300,7 +297,7 @@ def test_another_name_drops_the_fields_of_the_former(tmp_path):
     assert experiment.topology.use == "complete"
     assert "k" not in experiment.topology.fields
     experiment = load(tmp_path, text, "topology.use=karate-34")
-    assert build_topology_data_model(experiment)[0].n == 34
+    assert build_parts(experiment)[0].n == 34
 
 
 @pytest.mark.parametrize(
@@ -372,9 +369,7 @@ def test_private_training_and_its_baseline_stand_in_a_file(tmp_path):
         "rounds = 5", 'rounds = 5\ntrainer = { use = "dp-gossip", rate = 0.5 }'
     ).replace('"newton-fisher"', '"dp-gossip"')
     experiment = load(tmp_path, text, "training.trainer.noise_multiplier=20.0")
-    assert experiment_to_dict(experiment)["unlearning"] == [
-        {"use": "dp-gossip", "delta": 1e-5}
-    ]
+    assert to_config(experiment)["unlearning"] == [{"use": "dp-gossip", "delta": 1e-5}]
     run, (outcome,), _ = run_experiment(experiment, tmp_path / "r")
     assert run.config.trainer == DpGossip(rate=0.5, noise_multiplier=20.0)
     assert outcome.certificate.status == "certified"
@@ -386,7 +381,7 @@ def test_private_training_and_its_baseline_stand_in_a_file(tmp_path):
 def test_parts_are_built_without_writing(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     before = sorted(os.listdir(tmp_path))
-    topology, data, model = build_topology_data_model(experiment_from_dict(DEMO))
+    topology, data, model = build_parts(read_experiment(DEMO))
     assert (topology.n, data.n, model.size) == (8, 8, 650)
     assert sorted(os.listdir(tmp_path)) == before
 
@@ -395,7 +390,7 @@ def test_none_is_written_as_a_word_and_read_back(tmp_path):
     experiment = load(tmp_path, GOOD, "training.local.batch_size=none")
     assert experiment.training.local.batch_size is None
     path = tmp_path / "c.toml"
-    path.write_text(to_toml(experiment_to_dict(experiment)))
+    path.write_text(to_toml(to_config(experiment)))
     table = read_config_file(path)
     assert table["training"]["local"]["batch_size"] == "none"
 
@@ -408,12 +403,9 @@ def test_a_pinned_graph_or_a_file_serves_as_network(tmp_path, named):
         (tmp_path / "mine.txt").write_text("a b\nb c\nc a\nc d\n")
     text = GOOD.replace('use = "ring"\nn = 4', f'use = "{use}"\nmixing = "max-degree"')
     experiment = load(tmp_path, text)
-    topology, data, _ = build_topology_data_model(experiment)
+    topology, data, _ = build_parts(experiment)
     assert topology.n == data.n == (15 if named else 4)
-    assert (
-        load(tmp_path, to_toml(experiment_to_dict(experiment)), name="b.toml")
-        == experiment
-    )
+    assert load(tmp_path, to_toml(to_config(experiment)), name="b.toml") == experiment
     with pytest.raises(ConfigError, match=r"topology.nn: unknown key"):
         load(tmp_path, text.replace("mixing =", "nn = 3\nmixing ="))
 
@@ -434,7 +426,7 @@ def test_what_no_training_can_mend_is_refused_before_it(
     tmp_path, forget, protocol, faults, message
 ):
     models = [{"use": "markov-churn", "p_leave": 0.1, "p_return": 0.5}]
-    experiment = experiment_from_dict(
+    experiment = read_experiment(
         {
             "training": {"faults": {"models": models if faults else []}},
             "forget": [{"peer": 1, **forget}],
@@ -447,7 +439,7 @@ def test_what_no_training_can_mend_is_refused_before_it(
 
 
 def test_a_network_that_no_token_can_walk_is_refused_before_training(tmp_path):
-    experiment = experiment_from_dict(
+    experiment = read_experiment(
         {
             "topology": {"use": "exponential", "n": 8},
             "forget": [{"kind": "samples", "peer": 1, "indices": [0]}],
@@ -490,7 +482,7 @@ def test_a_wrong_override_names_its_own_remedy(tmp_path, override, remedy):
 def test_a_token_that_would_strand_is_refused_before_training(
     tmp_path, unlearning, peer, refused
 ):
-    experiment = experiment_from_dict(
+    experiment = read_experiment(
         {
             "topology": {"use": "path", "n": 4},
             "training": {"rounds": 1},
@@ -504,4 +496,4 @@ def test_a_token_that_would_strand_is_refused_before_training(
         else nullcontext()
     )
     with expected:
-        check_requests(experiment, *build_topology_data_model(experiment))
+        check_requests(experiment, *build_parts(experiment))

@@ -13,7 +13,7 @@ from file_faults import killed_at, survivors
 from dfl_unlearn import cli
 from dfl_unlearn.errors import InputFileError, PrivacyBudgetExceededError, RefusedError
 from dfl_unlearn.experiment import (
-    experiment_from_dict,
+    read_experiment,
     resume_experiment,
     run_experiment,
     run_unlearning,
@@ -37,7 +37,7 @@ del TABLE["data"]["fields"]
 
 
 def experiment(**changes):
-    return experiment_from_dict(json.loads(json.dumps({**TABLE, **changes})))
+    return read_experiment(json.loads(json.dumps({**TABLE, **changes})))
 
 
 def quietly(function, *args, **more):

@@ -166,7 +166,7 @@ def _stopped(*given: object, **named: object) -> None:
 
 
 def _built(found: experiment.Experiment, *rest: object, **named: object) -> None:
-    experiment.build_topology_data_model(found)
+    experiment.build_parts(found)
     _stopped()
 
 

@@ -21,7 +21,7 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
 from dfl_unlearn.evaluation.audits.save_results import save_audit
-from dfl_unlearn.experiment import experiment_from_dict, run_experiment
+from dfl_unlearn.experiment import read_experiment, run_experiment
 from dfl_unlearn.experiment.run_unlearning import _row_counts_and_rejections
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -51,7 +51,7 @@ TINY = {
 
 def tiny_run(root: Path) -> Path:
     """Make a run folder with everything that one can hold, and return it."""
-    run, outcomes, _ = run_experiment(experiment_from_dict(TINY), root)
+    run, outcomes, _ = run_experiment(read_experiment(TINY), root)
     assert run.folder is not None
     save_influence(run, ResultsView.of(outcomes).influence())
     for outcome, audit in zip(
@@ -63,7 +63,7 @@ def tiny_run(root: Path) -> Path:
 
 def committed_run(root: Path) -> Path:
     """Make a run folder in which a request was committed and another one tried."""
-    run, outcomes, _ = run_experiment(experiment_from_dict(TINY), root)
+    run, outcomes, _ = run_experiment(read_experiment(TINY), root)
     first = next(o for o in outcomes if o.protocol_name == "newton-fisher")
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.unlearning.apply import unlearn

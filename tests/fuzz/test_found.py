@@ -15,7 +15,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
     TopologyError,
 )
-from dfl_unlearn.experiment import experiment_from_dict, load_experiment
+from dfl_unlearn.experiment import load_experiment, read_experiment
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.topology.files import load_topology
@@ -107,7 +107,7 @@ def test_digits_in_a_text_stay_beside_a_number_that_is_too_long(tmp_path):
 
 def test_a_value_in_place_of_a_list_of_protocols_is_named():
     with pytest.raises(ConfigError, match="unlearning: expected list of table, got"):
-        experiment_from_dict({"unlearning": 75807})
+        read_experiment({"unlearning": 75807})
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_half_of_a_surrogate_pair_is_refused_where_it_enters(tmp_path):
 
 def test_an_integer_that_nothing_counts_is_bounded():
     with pytest.raises(ConfigError, match=r"topology\.n: must be below 2\*\*64"):
-        experiment_from_dict({"topology": {"use": "ring", "n": 10**5000}})
+        read_experiment({"topology": {"use": "ring", "n": 10**5000}})
     assert parse_dataclass_strict(dict[str, int], {"n": 2**64 - 1}, "") == {
         "n": 2**64 - 1
     }

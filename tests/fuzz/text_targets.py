@@ -11,9 +11,9 @@ from dfl_unlearn.cli.commands.unlearn import parse_requests
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.experiment import (
     DEMO,
-    experiment_from_dict,
-    experiment_to_dict,
     load_experiment,
+    read_experiment,
+    to_config,
 )
 from dfl_unlearn.topology.files import load_topology, save_graph
 from dfl_unlearn.topology.generators import topologies
@@ -60,7 +60,7 @@ def _experiments() -> list[dict]:
     resolved = []
     for table in (DEMO, _FULL):
         try:
-            resolved.append(experiment_to_dict(experiment_from_dict(table)))
+            resolved.append(to_config(read_experiment(table)))
         except DflUnlearnError:
             resolved.append(dict(table))
     return [*resolved, dict(DEMO), _FULL, _GRAPH, {}]
@@ -69,11 +69,11 @@ def _experiments() -> list[dict]:
 def _checked(path: Path, overrides=()) -> object:
     """Read an experiment; what is written of it must read as the same."""
     experiment = load_experiment(path, overrides)
-    config = experiment_to_dict(experiment)
+    config = to_config(experiment)
     again = path.with_name("again.toml")
     try:
         again.write_bytes(to_toml(config).encode())
-        back = experiment_to_dict(load_experiment(again))
+        back = to_config(load_experiment(again))
     except DflUnlearnError as error:
         raise Misread(f"its own TOML is refused: {error}") from error
     if back != config:

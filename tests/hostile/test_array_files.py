@@ -28,9 +28,9 @@ from dfl_unlearn.errors import (
     UnsupportedFormatError,
 )
 from dfl_unlearn.experiment import (
-    build_topology_data_model,
-    experiment_from_dict,
-    experiment_to_dict,
+    build_parts,
+    read_experiment,
+    to_config,
 )
 from dfl_unlearn.models.zoo import models
 
@@ -512,13 +512,10 @@ def test_an_experiment_file_names_own_arrays(tmp_path):
         "data": {"use": "arrays", "file": file},
         "topology": {"use": "ring", "n": 4},
     }
-    experiment = experiment_from_dict(table)
-    _, data, model = build_topology_data_model(experiment)
+    experiment = read_experiment(table)
+    _, data, model = build_parts(experiment)
     assert (data.n, data.num_classes, model.size) == (4, 3, 15)
-    assert (
-        experiment_from_dict(json.loads(json.dumps(experiment_to_dict(experiment))))
-        == experiment
-    )
+    assert read_experiment(json.loads(json.dumps(to_config(experiment)))) == experiment
 
 
 def test_a_file_in_memory_is_not_a_path():

@@ -536,7 +536,7 @@ def test_memory_that_the_system_refuses_is_no_bug(command, tmp_path, monkeypatch
     def full(*_, **__):
         raise MemoryError("Unable to allocate 745. GiB")
 
-    monkeypatch.setattr("dfl_unlearn.experiment.runner.build_topology_data_model", full)
+    monkeypatch.setattr("dfl_unlearn.experiment.runner.build_parts", full)
     message = r"ResourceError: out of memory \(Unable to allocate 745\. GiB\)"
     refused(command, tmp_path, ["run", "exp.toml"], message, 5)
 

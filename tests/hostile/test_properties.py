@@ -15,10 +15,10 @@ from dfl_unlearn._core.files.config_file import (
 )
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import (
-    build_topology_data_model,
-    experiment_from_dict,
-    experiment_to_dict,
+    build_parts,
     load_experiment,
+    read_experiment,
+    to_config,
 )
 from dfl_unlearn.simulation.simulator import simulate
 
@@ -193,11 +193,11 @@ def small(experiment):
 def check(tables, folder):
     """Carry out what can be carried out; return what became of it."""
     try:
-        experiment = experiment_from_dict(tables)
+        experiment = read_experiment(tables)
     except ConfigError:
         return "refused while reading"
     # A second reading of what was understood gives the same experiment.
-    config = experiment_to_dict(experiment)
+    config = to_config(experiment)
     (folder / "exp.toml").write_text(to_toml(config), newline="")
     (folder / "exp.json").write_text(json.dumps(config, allow_nan=False))
     assert load_experiment(folder / "exp.toml") == experiment
@@ -205,7 +205,7 @@ def check(tables, folder):
     if not small(experiment):
         return "too large for this test"
     try:
-        topology, data, model = build_topology_data_model(experiment)
+        topology, data, model = build_parts(experiment)
         run = simulate(topology, data, model, experiment.training)
     except DflUnlearnError as error:
         return f"refused while building or training with code {error.exit_code}"

@@ -5,7 +5,7 @@ from torch import nn
 
 from dfl_unlearn import ForgetRequest, PeerData, load_run, resume, simulate, unlearn
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.experiment import build_topology_data_model, experiment_from_dict
+from dfl_unlearn.experiment import build_parts, read_experiment
 from dfl_unlearn.models.linearize import linearized
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.storage import outcomes
@@ -29,7 +29,7 @@ def manifest(folder):
     ],
 )
 def test_the_number_follows_from_what_is_kept(tmp_path, data, model, number):
-    ring, data, plain = build_topology_data_model(experiment_from_dict({"data": data}))
+    ring, data, plain = build_parts(read_experiment({"data": data}))
     ring = ring.with_positions([[i, i % 2] for i in range(ring.n)])
     model = model and model(nn.Sequential(nn.Flatten(), nn.Linear(64, 10)))
     run = simulate(ring, data, model or plain, CONFIG, folder=tmp_path)

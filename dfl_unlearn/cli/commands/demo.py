@@ -61,9 +61,9 @@ def demo(
     [bold]report.html[/bold] to [bold]runs/demo[/bold].
     """
     set_common_options(runs, as_json, quiet, debug)
-    from dfl_unlearn.experiment import DEMO, experiment_from_dict, run_experiment
+    from dfl_unlearn.experiment import DEMO, read_experiment, run_experiment
 
-    experiment = experiment_from_dict({**DEMO, "name": name})
+    experiment = read_experiment({**DEMO, "name": name})
     remote = RayOptions(ray_address, ray_allow_remote)
     experiment = with_execution_options(
         experiment, engine, workers, remote, allow_large=allow_large

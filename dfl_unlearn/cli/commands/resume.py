@@ -123,13 +123,13 @@ def resume(
 
         trained = resume_and_replay_requests(folder, rounds=rounds, execution=execution)
     else:
-        from dfl_unlearn.experiment import stored_callbacks
+        from dfl_unlearn.experiment import observers_of
 
         trained = resume_run(
             folder,
             rounds=rounds,
             execution=execution,
-            callbacks=stored_callbacks(folder),
+            callbacks=observers_of(folder),
         )
     if common.as_json:
         print_even_if_quiet(

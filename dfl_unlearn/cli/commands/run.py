@@ -70,10 +70,10 @@ def run(
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn._core.files.config_file import to_toml
     from dfl_unlearn.experiment import (
-        build_topology_data_model,
+        build_parts,
         check_requests,
-        experiment_to_dict,
         load_experiment,
+        to_config,
     )
 
     experiment = load_experiment(file, overrides or ())
@@ -84,9 +84,9 @@ def run(
         experiment, engine, workers, remote, allow_large=allow_large
     )
     if dry_run:
-        parts = build_topology_data_model(experiment, max_graph_mb=max_graph_mb)
+        parts = build_parts(experiment, max_graph_mb=max_graph_mb)
         check_requests(experiment, *parts)
-        config = experiment_to_dict(experiment)
+        config = to_config(experiment)
         print_even_if_quiet(
             json_text(config) if common.as_json else to_toml(config).rstrip()
         )

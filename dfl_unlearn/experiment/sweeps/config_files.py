@@ -9,7 +9,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.config_file import parse_override, read_config_file
 from dfl_unlearn.errors import ConfigError
-from dfl_unlearn.experiment import set_nested_value
+from dfl_unlearn.experiment import override
 from dfl_unlearn.experiment.sweeps.axes import (
     Mode,
     split_at_top_level_commas,
@@ -135,4 +135,4 @@ def _apply_override(
     axes.pop(axis, None)
     for name in fields:
         keys, _ = parse_override(f"{name}=0")
-        set_nested_value(table, keys, to_json_value(values[0]))
+        override(table, keys, to_json_value(values[0]))

@@ -12,9 +12,9 @@ from dfl_unlearn._core.settings_serialization import drop_options_at_legacy_valu
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import (
     Experiment,
-    experiment_from_dict,
-    experiment_to_dict,
-    set_nested_value,
+    override,
+    read_experiment,
+    to_config,
 )
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.experiment.sweeps.axes import (
@@ -117,7 +117,7 @@ class Sweep:
         """The base as plain tables, without the seeds that replicates replace."""
         if not isinstance(self.base, Experiment):
             return _without_redundant_seeds(to_json_value(self.base))
-        tables = experiment_to_dict(self.base)
+        tables = to_config(self.base)
         for form in tables["unlearning"] if self.earlier_defaults else ():
             if (form["use"], form.get("learning_rate")) == ("fine-tune", "restart"):
                 del form["learning_rate"]
@@ -182,7 +182,7 @@ class Sweep:
 
 def case_name(experiment: Experiment) -> str:
     """Return the first 12 hex digits of the hash of all result-relevant settings."""
-    return case_name_of_config(experiment_to_dict(experiment))
+    return case_name_of_config(to_config(experiment))
 
 
 def case_name_of_config(config: Mapping[str, Any]) -> str:
@@ -204,7 +204,7 @@ def _build_experiment(
     table: dict[str, Any] = {**deepcopy(dict(base)), "seed": seed}
     wanted = [(keys, v) for axis, v in point.items() for keys in parse_axis_paths(axis)]
     for keys, value in wanted:
-        set_nested_value(table, keys, deepcopy(value))
+        override(table, keys, deepcopy(value))
     for keys, value in wanted:
         refined = any(other[: len(keys)] == keys != other for other, _ in wanted)
         if not refined and _nested_value(table, keys) != value:
@@ -216,7 +216,7 @@ def _build_experiment(
         table["unlearning"] = [
             fill_omitted_fields(f, earlier_defaults=True) for f in forms
         ]
-    return experiment_from_dict(table)
+    return read_experiment(table)
 
 
 def _nested_value(table: Any, keys: Sequence[str]) -> Any:

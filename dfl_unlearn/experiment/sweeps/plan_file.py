@@ -16,7 +16,7 @@ from dfl_unlearn.errors import (
     UnsafeFormatError,
 )
 from dfl_unlearn.experiment import FORMAT as STORED
-from dfl_unlearn.experiment import experiment_from_dict, experiment_to_dict
+from dfl_unlearn.experiment import read_experiment, to_config
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.reporting.results.sweep_cases import PLAN_FORMAT, read_sweep_plan
@@ -39,7 +39,7 @@ def serialize_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]
     """Serialize for ``sweep.json``; a ``base`` valid on its own gets all defaults."""
     base = sweep.tables
     with suppress(DflUnlearnError):  # the axes may supply what the base lacks
-        base = to_json_value(experiment_to_dict(experiment_from_dict(base)))
+        base = to_json_value(to_config(read_experiment(base)))
     plan = {
         "format": PLAN_FORMAT,
         "name": sweep.name,

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 from dfl_unlearn._core import graceful_shutdown
 from dfl_unlearn._core.files.temp_folder import make_socket_folder, socket_path_fits
 from dfl_unlearn.errors import ResourceError
-from dfl_unlearn.experiment import experiment_to_dict
+from dfl_unlearn.experiment import to_config
 from dfl_unlearn.experiment.sweeps.failure_log import Failure, describe_error
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
 from dfl_unlearn.experiment.sweeps.run_case import run_case
@@ -75,7 +75,7 @@ class _Worker:
 
 def task_to_json(task: Mapping[str, Any]) -> str:
     """Return the arguments of ``run_case`` as JSON, for another process."""
-    return json.dumps(task, default=experiment_to_dict)
+    return json.dumps(task, default=to_config)
 
 
 def start_fork_server() -> None:

@@ -19,7 +19,7 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.errors import ConfigMismatchError, InputFileError
 from dfl_unlearn.experiment import (
     Experiment,
-    experiment_from_dict,
+    read_experiment,
     resume_experiment,
     run_experiment,
 )
@@ -54,7 +54,7 @@ def run_case(
     """
     began, folder = time.monotonic(), Path(place)
     if not isinstance(config, Experiment):
-        config = experiment_from_dict(config, CASE)
+        config = read_experiment(config, CASE)
     refusals: list[Refusal] = []
     index = None if sharing is None else TrainingIndex(**sharing)
     if may_have_lost_writes(folder) and (aside := quarantine_folder(folder)):

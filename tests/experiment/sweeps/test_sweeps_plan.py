@@ -10,7 +10,7 @@ import pytest
 from sweep_base import forgetting, tiny
 
 from dfl_unlearn.errors import ConfigError, InvalidArgumentError
-from dfl_unlearn.experiment import experiment_from_dict, experiment_to_dict
+from dfl_unlearn.experiment import read_experiment, to_config
 from dfl_unlearn.experiment.sweeps import Sweep, case_name, load_sweep
 from dfl_unlearn.experiment.sweeps.axes import split_at_top_level_commas
 from dfl_unlearn.experiment.sweeps.plan import MAX_ERRORS
@@ -22,7 +22,7 @@ def seen(sweep, *keys):
     for case in sweep.cases():
         row = []
         for key in keys:
-            at = experiment_to_dict(case.experiment)
+            at = to_config(case.experiment)
             for part in key.split("."):
                 at = at[int(part)] if isinstance(at, list) else at[part]
             row.append(at)
@@ -79,7 +79,7 @@ def test_an_axis_that_a_later_one_undoes_is_refused():
 def test_a_seed_reaches_every_section(as_experiment):
     base = forgetting(topology={"use": "erdos-renyi", "n": 6, "p": 0.9}, seed=5)
     if as_experiment:
-        base = experiment_from_dict(base)
+        base = read_experiment(base)
     sweep = Sweep(base=base, axes={}, seeds=(1, 2))
     keys = ("seed", "topology.seed", "training.seed", "forget.0.seed")
     assert seen(sweep, *keys) == [(1, 1, 1, 1), (2, 2, 2, 2)]
@@ -87,10 +87,10 @@ def test_a_seed_reaches_every_section(as_experiment):
 
 def test_a_resolved_configuration_is_swept_like_the_file_it_came_from():
     base = forgetting(seed=5)
-    resolved = experiment_to_dict(experiment_from_dict(base))
+    resolved = to_config(read_experiment(base))
     names = [
         [case.name for case in Sweep(base=b, axes={}, seeds=(1, 2)).cases()]
-        for b in (base, resolved, experiment_from_dict(base))
+        for b in (base, resolved, read_experiment(base))
     ]
     assert names[0] == names[1] == names[2]
 
@@ -159,12 +159,12 @@ def test_two_cases_that_are_the_same_experiment_are_refused():
 
 
 def test_the_name_depends_on_what_changes_results_only():
-    one = experiment_from_dict(tiny())
+    one = read_experiment(tiny())
     assert len(case_name(one)) == 12
     assert case_name(one) == case_name(replace(one, name="other"))
-    shown = experiment_from_dict(tiny(report={"html": False}, execution={"keep": 5}))
+    shown = read_experiment(tiny(report={"html": False}, execution={"keep": 5}))
     assert case_name(one) == case_name(shown)
-    assert case_name(one) != case_name(experiment_from_dict(tiny(seed=1)))
+    assert case_name(one) != case_name(read_experiment(tiny(seed=1)))
 
 
 def test_all_bad_values_are_told_at_once_each_with_its_case():

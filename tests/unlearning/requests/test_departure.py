@@ -39,7 +39,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
-from dfl_unlearn.experiment import experiment_from_dict, run_experiment
+from dfl_unlearn.experiment import read_experiment, run_experiment
 from dfl_unlearn.simulation.folder.serialization import request_to_dict
 from dfl_unlearn.topology.peer_departure import without_peer
 from dfl_unlearn.tracing.exact_influence import leave_out
@@ -236,7 +236,7 @@ def test_files_and_options_ask_for_it(tmp_path):
     )
     line = {**table, "topology": {"use": "path", "n": 4}}
     with pytest.raises(DisconnectedGraphError):
-        run_experiment(experiment_from_dict(line), tmp_path)
+        run_experiment(read_experiment(line), tmp_path)
     assert not list(tmp_path.iterdir())
-    _, outcomes, _ = run_experiment(experiment_from_dict(table), tmp_path)
+    _, outcomes, _ = run_experiment(read_experiment(table), tmp_path)
     assert [outcome.reference.topology.left for outcome in outcomes] == [(2,), (2,)]
