@@ -370,15 +370,15 @@ class Verifier:
             for name, each in measures.items()
             if each.progress is not None
         )
-        reasons = (f"progress towards retrained models: {told}",) if told else ()
+        # These sentences are stored in verification.json, where programs compare them.
+        reasons = (f"progress towards retrained networks: {told}",) if told else ()
         # In units of each measure's own limit.
         far = {name: each.z_after / each.limit for name, each in measures.items()}
         apart = sorted((name for name in far if far[name] > 1), key=lambda n: -far[n])
         if not apart and any(each.informative for each in measures.values()):
             return "forgotten", (
                 *reasons,
-                "no measure distinguishes it from a retrained model, and at least "
-                "one has the power to",
+                "no measure tells it from a retrained network, and one at least would",
             )
         if not apart:
             return "inconclusive", (
