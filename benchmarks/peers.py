@@ -14,12 +14,10 @@ over ports of 127.0.0.1, so use a machine whose other users you trust.
 """
 
 import argparse
-import multiprocessing
 import os
 import sys
 import time
 from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -30,7 +28,8 @@ if __name__ == "__main__":  # for all sides; see engine.py on OPENBLAS_CORETYPE
     os.environ.pop("OPENBLAS_CORETYPE", None)
 
 import numpy as np
-from tables import write_table
+from processes import call_in_new_process
+from tables import with_lines, write_table
 
 from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.engine.config import KernelName
@@ -148,8 +147,6 @@ def take_turn(who: str, race: Race, args: argparse.Namespace) -> Turn:
     """Train one side in this process."""
     from others.job import Job
 
-    if hasattr(os, "sched_setaffinity"):
-        os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: race.cores])
     side, options = side_of(who, race, args)
     job = Job.of(race.model, race.peers, rounds=race.rounds, rows=race.rows)
     began = time.perf_counter()
@@ -165,12 +162,7 @@ def take_turn(who: str, race: Race, args: argparse.Namespace) -> Turn:
 
 def in_new_process(who: str, race: Race, args: argparse.Namespace) -> Turn:
     """Train one side in a fresh process."""
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(
-        ["dfl_unlearn.simulation.simulator", "torch._dynamo"]
-    )
-    with ProcessPoolExecutor(1, context) as pool:
-        return pool.submit(take_turn, who, race, args).result()
+    return call_in_new_process(take_turn, who, race, args, cores=race.cores)
 
 
 def compared(theirs: list[Turn], ours: list[Turn]) -> dict[str, Any]:
@@ -239,13 +231,8 @@ def line_of(row: dict[str, Any]) -> str:
 
 def with_rows(page: str, rows: list[dict[str, Any]]) -> str:
     """Return the document with these rows updated in its table."""
-    before, rest = page.split(HEAD)
-    table, after = f"\n{rest}".split("\n\n", 1)
-    lines = [*table.splitlines(), *map(line_of, rows)]
-    known = {tuple(line[2:].split(" | ")[:2]): line for line in lines}
     order = [(name, who) for name, race in RACES.items() for who in race.aims]
-    table = "".join(f"{known[key]}\n" for key in order if key in known)
-    return f"{before}{HEAD}{table}\n{after}"
+    return with_lines(page, HEAD, [line_of(row) for row in rows], order)
 
 
 def arguments(given: list[str] | None) -> argparse.Namespace:

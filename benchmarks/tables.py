@@ -23,6 +23,24 @@ def write_table(name: str, rows: Sequence[dict[str, Any]]) -> None:
     print(f"table: {place}")
 
 
+def with_lines(
+    page: str, head: str, lines: Sequence[str], order: Sequence[tuple[str, ...]]
+) -> str:
+    """Return a Markdown page with lines added to or replaced in one of its tables.
+
+    The table begins with ``head``. ``order`` lists the leading cells that identify each
+    line; other lines are dropped.
+    """
+    before, rest = page.split(head)
+    table, after = f"\n{rest}".split("\n\n", 1)
+    known = {
+        tuple(line[2:].split(" | ")[: len(order[0])]): line
+        for line in (*table.splitlines(), *lines)
+    }
+    table = "".join(f"{known[key]}\n" for key in order if key in known)
+    return f"{before}{head}{table}\n{after}"
+
+
 def verdict(value: float, aim: float, *, at_most: bool = False) -> str:
     """Return a label stating whether a value meets a threshold."""
     reached = value <= aim if at_most else value >= aim

@@ -1,4 +1,8 @@
-"""gossipy's side of ``against_gossipy.py`` (``train``) and ``peers.py`` (``race``)."""
+"""gossipy's side of the comparisons.
+
+``against_gossipy.py`` calls ``train``, ``peers.py`` calls ``race``, and
+``whole_job.py`` calls ``train_peers``.
+"""
 
 import contextlib
 import io
@@ -18,10 +22,12 @@ from gossipy.model import TorchModel, handler, nn, sampling
 from gossipy.node import PartitioningBasedNode
 from torch.nn.utils import parameters_to_vector
 
+from dfl_unlearn import Topology
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 
 if TYPE_CHECKING:
     from others.job import Job
+    from others.unlearning_job import Peer
 
 TICKS = 100  # per round
 
@@ -156,18 +162,41 @@ class Ticks(Curve):
         self.ends.append(time.perf_counter())
 
 
-def race(job: "Job") -> tuple[list[float], torch.Tensor]:
-    """Train a job of ``peers.py`` with the nodes that average all their neighbours."""
+def run_all_to_all(
+    parts: DataDispatcher,
+    learner: handler.WeightedTMH,
+    topology: Topology,
+    *,
+    ticks: int,
+) -> tuple[list[float], list[torch.nn.Module]]:
+    """Gossip on a regular graph; return each tick's end time and the peers' modules."""
     from gossipy.node import All2AllGossipNode
 
     gossipy.LOG.setLevel(logging.WARNING)
     gossipy.CACHE.clear()
     gossipy.set_seed(0)
+    links = nx.to_numpy_array(topology.graph, range(topology.n))
+    network = core.StaticP2PNetwork(topology.n, links)
+    # A round is one tick, which costs gossipy least and makes its peers synchronous.
+    nodes = All2AllGossipNode.generate(parts, network, learner, 1, sync=True)
+    push, times = core.AntiEntropyProtocol.PUSH, Ticks()
+    simulator = simul.All2AllGossipSimulator(nodes, parts, 1, push)
+    simulator.add_receiver(times)
+    simulator.init_nodes()  # runs the local steps of the first round
+    # Avoid gossipy's UniformMixing, which treats all peers as neighbours of peer 0.
+    shares = [np.full(int(k), 1 / k) for k in links.sum(axis=1) + 1]
+    with contextlib.redirect_stdout(io.StringIO()):
+        simulator.start(shares, n_rounds=ticks)
+    simulator.remove_receiver(times)
+    return times.ends, [nodes[i].model_handler.model for i in range(topology.n)]
+
+
+def race(job: "Job") -> tuple[list[float], torch.Tensor]:
+    """Train a job of ``peers.py``."""
     n, store, local = job.data.n, job.data.store, job.config.local
     rows = ClassificationDataHandler(store.inputs, store.labels, test_size=0)
     parts = DataDispatcher(rows, n=n, eval_on_user=False, auto_assign=False)
     parts.set_assignments(np.arange(len(store.labels)).reshape(n, -1).tolist(), None)
-    links = nx.to_numpy_array(job.topology.graph, range(n))
     learner = handler.WeightedTMH(
         Given(job.module()),
         torch.optim.SGD,
@@ -175,19 +204,45 @@ def race(job: "Job") -> tuple[list[float], torch.Tensor]:
         torch.nn.functional.cross_entropy,
         batch_size=local.batch_size,
     )
-    network = core.StaticP2PNetwork(n, links)
-    # A round is one tick, which costs gossipy least and makes its peers synchronous.
-    nodes = All2AllGossipNode.generate(parts, network, learner, 1, sync=True)
-    push, ticks = core.AntiEntropyProtocol.PUSH, Ticks()
-    simulator = simul.All2AllGossipSimulator(nodes, parts, 1, push)
-    simulator.add_receiver(ticks)
-    simulator.init_nodes()  # runs the local steps of the first round
-    # Avoid gossipy's UniformMixing, which treats all peers as neighbours of peer 0.
-    shares = [np.full(int(k), 1 / k) for k in links.sum(axis=1) + 1]
-    with contextlib.redirect_stdout(io.StringIO()):
-        simulator.start(shares, n_rounds=job.config.rounds)
-    simulator.remove_receiver(ticks)
-    models = (nodes[peer].model_handler.model for peer in range(n))
+    ends, models = run_all_to_all(parts, learner, job.topology, ticks=job.config.rounds)
     sent = torch.stack([parameters_to_vector(m.parameters()) for m in models]).detach()
     # gossipy averages at the start of a round, so the final average is still due.
-    return ticks.ends, mix(sent, as_csr(job.topology.weights, sent.dtype))
+    return ends, mix(sent, as_csr(job.topology.weights, sent.dtype))
+
+
+class PeerDispatcher(DataDispatcher):
+    """Gives each node a ``Peer`` as its training data, and no test set.
+
+    gossipy would evaluate after every round, and copies a node's handler into every
+    message. So the curve and the batch order stay with the ``Peer``.
+    """
+
+    def __init__(self, peers: list["Peer"]) -> None:
+        self.peers, self.n = peers, len(peers)
+
+    def __getitem__(self, idx: int) -> tuple["Peer", None]:
+        return self.peers[idx], None
+
+    def has_test(self) -> bool:
+        return False
+
+
+class PeerHandler(handler.WeightedTMH):
+    """Takes a ``Peer``'s steps, since gossipy has no step counts and no schedules."""
+
+    def _update(self, data: "Peer") -> None:
+        data.round(self.model, self.optimizer)
+        self.n_updates += 1
+
+
+def train_peers(
+    peers: list["Peer"], module: torch.nn.Module, topology: Topology
+) -> list[torch.nn.Module]:
+    """Train the peers of ``whole_job.py``; see ``others.unlearning_job``."""
+    work, loss = peers[0].work, torch.nn.functional.cross_entropy
+    learner = PeerHandler(
+        Given(module), torch.optim.SGD, work.optimizer_options(), loss
+    )
+    # gossipy averages at the start of a tick, so the final average takes one more.
+    ticks = len(work.rates) + 1
+    return run_all_to_all(PeerDispatcher(peers), learner, topology, ticks=ticks)[1]

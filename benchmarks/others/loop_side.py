@@ -1,5 +1,6 @@
-"""Naive baseline: a list of modules and a list of torch optimizers."""
+"""The plain PyTorch baseline: a list of modules and a list of optimizers."""
 
+import copy
 import time
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 
 if TYPE_CHECKING:
     from others.job import Job
+    from others.unlearning_job import Peer
 
 
 def epoch(
@@ -29,8 +31,28 @@ def epoch(
         optimizer.step()
 
 
-class PlainLoop:
-    """Trains the peers sequentially, and mixes with the engine's sparse product."""
+class Gossip:
+    """Mixes the parameters of a list of modules with one sparse matrix product."""
+
+    def __init__(self, modules: list[nn.Module], topology: Topology) -> None:
+        self.modules = modules
+        shape = len(modules), sum(p.numel() for p in modules[0].parameters())
+        self.sent, self.params = torch.zeros(shape), torch.zeros(shape)
+        self.weights = as_csr(topology.weights, torch.float32)
+
+    @torch.no_grad()
+    def send(self, peer: int) -> None:
+        parts = [p.reshape(-1) for p in self.modules[peer].parameters()]
+        torch.cat(parts, out=self.sent[peer])
+
+    def average(self) -> None:
+        mix(self.sent, self.weights, out=self.params)
+        for module, params in zip(self.modules, self.params, strict=True):
+            nn.utils.vector_to_parameters(params, module.parameters())
+
+
+class PlainLoop(Gossip):
+    """Trains the peers sequentially for one epoch per round."""
 
     def __init__(
         self,
@@ -39,15 +61,13 @@ class PlainLoop:
         topology: Topology,
         local: LocalSteps,
     ) -> None:
-        self.modules, self.batch_size = modules, local.batch_size
+        super().__init__(modules, topology)
+        self.batch_size = local.batch_size
         self.draws = torch.Generator().manual_seed(0)
         self.optimizers = [
             torch.optim.SGD(m.parameters(), lr=local.learning_rate) for m in modules
         ]
         self.rows = [(own.inputs, own.labels) for own in map(data.local, range(data.n))]
-        size = sum(p.numel() for p in modules[0].parameters())
-        self.sent, self.params = torch.zeros(data.n, size), torch.zeros(data.n, size)
-        self.weights = as_csr(topology.weights, torch.float32)
 
     def round(self) -> None:
         for i, module in enumerate(self.modules):
@@ -58,12 +78,8 @@ class PlainLoop:
                 batch_size=self.batch_size,
                 draws=self.draws,
             )
-            with torch.no_grad():
-                parts = [p.reshape(-1) for p in module.parameters()]
-                torch.cat(parts, out=self.sent[i])
-        mix(self.sent, self.weights, out=self.params)
-        for module, params in zip(self.modules, self.params, strict=True):
-            nn.utils.vector_to_parameters(params, module.parameters())
+            self.send(i)
+        self.average()
 
 
 def race(job: "Job") -> tuple[list[float], Tensor]:
@@ -74,3 +90,20 @@ def race(job: "Job") -> tuple[list[float], Tensor]:
         loop.round()
         ends.append(time.perf_counter())
     return ends, loop.params
+
+
+def train_peers(
+    peers: list["Peer"], module: nn.Module, topology: Topology
+) -> list[nn.Module]:
+    """Train the peers of ``whole_job.py``; see ``others.unlearning_job``."""
+    work, modules = peers[0].work, [copy.deepcopy(module) for _ in peers]
+    options, gossip = work.optimizer_options(), Gossip(modules, topology)
+    optimizers = [torch.optim.SGD(m.parameters(), **options) for m in modules]
+    for _ in work.rates:
+        for i, peer in enumerate(peers):
+            peer.round(modules[i], optimizers[i])
+            gossip.send(i)
+        gossip.average()
+    for i, peer in enumerate(peers):
+        peer.round(modules[i], optimizers[i])
+    return modules
