@@ -61,8 +61,6 @@ JOBS = {
     "prelu": (4,),
     "resnet8": (4,),
 }
-AIMS = {"softmax": 6.0, "mlp": 2.7, "cnn": 1.5}  # of others 1: not slower
-SHARES = {"softmax": 0.15, "mlp": 0.30, "cnn": 0.30}  # at the largest size
 # Operations per sample in matrix products, forward and backward; the first layer's
 # inputs need no gradient.
 OPERATIONS = {
@@ -266,18 +264,14 @@ def main() -> None:
                 ratios = [plain / ours for plain, ours in pairs]
                 plain, ours = (statistics.median(p) for p in zip(*pairs, strict=True))
                 ratio = statistics.median(ratios)
-                aim = AIMS.get(job, 1.0)
                 print(
                     f"{job:8} {n:5d} {plain * 1e3:8.1f} ms {ours * 1e3:7.1f} ms  "
-                    f"{ratio:5.2f} ({min(ratios):.2f}..{max(ratios):.2f})  "
-                    f"aim {aim:g}: {'met' if ratio >= aim else 'MISSED'}",
+                    f"{ratio:5.2f} ({min(ratios):.2f}..{max(ratios):.2f})",
                     end="",
                 )
-                if job in SHARES:
+                if job in OPERATIONS:
                     share = 100 * statistics.median(shares)
                     print(f"  {share:.0f} % of peak matmul throughput", end="")
-                    if n == JOBS[job][-1]:
-                        print(f" (aim {100 * SHARES[job]:.0f})", end="")
                 print(flush=True)
         print("BLAS:", blas_report())
 

@@ -19,7 +19,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import numpy as np
-from tables import verdict
 
 from dfl_unlearn import (
     ExecutionConfig,
@@ -134,8 +133,7 @@ def main() -> None:
     print(
         f"{run}\nkernel {run.info['arithmetic']['kernel']}: a round "
         f"{np.mean(stamps.rounds):.3f} s, an evaluation "
-        f"{stamps.beside / len(run.history.rounds):.3f} s, {share:.1%} of the run  "
-        f"{verdict(share, 0.2, at_most=True)}"
+        f"{stamps.beside / len(run.history.rounds):.3f} s, {share:.1%} of the run"
     )
     with limited_threads(1):
         if args.errors:

@@ -35,7 +35,7 @@ from dfl_unlearn.flower import _compat, run_app
 from dfl_unlearn.flower.app_loading import load_app
 
 PEERS = 8
-SIZES = ((100_000, 40, 3), (814_000, 10, 15), (10_000_000, 3, 150))  # rounds, aim in ms
+SIZES = ((100_000, 40), (814_000, 10), (10_000_000, 3))  # parameters, rounds
 
 
 def message_seconds(parameters: int, rounds: int) -> tuple[float, float]:
@@ -102,11 +102,11 @@ def main() -> None:
     given = parser.parse_args()
     torch.set_num_threads(1)
     if given.part != "rounds":
-        for parameters, rounds, aim in SIZES:
+        for parameters, rounds in SIZES:
             alone, share = message_seconds(parameters, rounds)
             print(
-                f"message of {parameters:,} parameters: {1000 * alone:.1f} ms "
-                f"(aim {aim}), with averaging {1000 * share:.1f} ms"
+                f"message of {parameters:,} parameters: {1000 * alone:.1f} ms, "
+                f"with averaging {1000 * share:.1f} ms"
             )
     if given.part != "messages":
         medians = []
@@ -117,7 +117,7 @@ def main() -> None:
                 f"{name}: {median:.3f} s a round, the first {first:.1f} s; "
                 f"accuracy {accuracy:.2f}"
             )
-        print(f"ratio {medians[0] / medians[1]:.2f} (aim 0.5)")
+        print(f"ratio {medians[0] / medians[1]:.2f}")
 
 
 if __name__ == "__main__":

@@ -27,7 +27,6 @@ from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enable
 from dfl_unlearn.rng import RngTree
 
 BACKBONES = {"gcn": Gcn(), "gat": Gat()}
-AIM = 2.0
 
 
 class Theirs(torch.nn.Module):
@@ -103,7 +102,7 @@ def main() -> None:
         )
         print(
             f"{args.graph} {name}: {1e3 * mine:.1f} ms a step, PyTorch Geometric "
-            f"{1e3 * theirs:.1f} ms, ratio {theirs / mine:.1f} (aim {AIM:g})",
+            f"{1e3 * theirs:.1f} ms, ratio {theirs / mine:.1f}",
             flush=True,
         )
     write_table("graph_networks", rows)

@@ -17,7 +17,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 from engine import Engine, make_data, seconds
-from tables import verdict, write_table
+from tables import write_table
 
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.kernels import stacked
@@ -59,14 +59,11 @@ def main() -> None:
         share = spent / training
         print(
             f"influence of {PEERS} peers on {PEERS}, {name}: {spent:.2f} s, training "
-            f"{training:.0f} s, share {share:.4f}  {verdict(share, 0.05, at_most=True)}"
+            f"{training:.0f} s, share {share:.4f}"
         )
         rows.append({"what": name, "seconds": spent, "share": share})
     cost = statistics.median(a / b for a, b in pairs) - 1
-    print(
-        f"recording gradient norms: {100 * cost:.1f} % of a round  "
-        f"{verdict(100 * cost, 3, at_most=True)}"
-    )
+    print(f"recording gradient norms: {100 * cost:.1f} % of a round")
     rows.append({"what": "recording norms", "seconds": float("nan"), "share": cost})
     write_table("influence", rows)
 

@@ -8,7 +8,7 @@ Compares this package with Opacus's accountant, which is called once per step as
 import time
 import warnings
 
-from tables import verdict, write_table
+from tables import write_table
 
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import rdp_curve_of
@@ -48,8 +48,7 @@ def main() -> None:
     print(
         f"{STEPS} steps: {first:.4f} s, epsilon {rows[0]['epsilon']:.4f}; opacus "
         f"{second:.4f} s, epsilon {rows[1]['epsilon']:.4f}; "
-        f"ratio {second / first:.1f}  "
-        f"{verdict(first, 0.2, at_most=True)}"
+        f"ratio {second / first:.1f}"
     )
     write_table("many_steps", rows)
 

@@ -17,14 +17,14 @@ import numpy as np
 import psutil
 import torch
 from engine import Engine, make_data
-from tables import verdict, write_table
+from tables import write_table
 
 from dfl_unlearn._core.arrays import allocate_uninitialized
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 from dfl_unlearn.topology.files import load_topology
 
-PEERS, PARAMETERS, AIMS = 1000, 50_890, {"ring": 2.5, "random-regular": 6.5}
+PEERS, PARAMETERS = 1000, 50_890
 
 
 def seconds(work) -> float:
@@ -39,7 +39,7 @@ def mixing() -> list[dict[str, object]]:
     )
     state.copy_(torch.randn(state.shape, generator=torch.Generator().manual_seed(0)))
     rows: list[dict[str, object]] = []
-    for name, aim in AIMS.items():
+    for name in ("ring", "random-regular"):
         weights = as_csr(load_topology(name, n=PEERS).weights, torch.float32)
         turns = [
             (
@@ -53,7 +53,7 @@ def mixing() -> list[dict[str, object]]:
         degree = (weights.values().numel() - PEERS) // PEERS
         print(
             f"{name}, degree {degree}: {1e3 * mixed:.1f} ms, a copy {1e3 * copied:.1f} "
-            f"ms, ratio {ratio:.2f}  {verdict(ratio, aim, at_most=True)}"
+            f"ms, ratio {ratio:.2f}"
         )
         rows.append(
             {

@@ -56,7 +56,7 @@ class Race:
     Attributes:
         model: A name for ``others.job.module_of``.
         peers: N.
-        aims: Keyed by the programs to compare with; the values are unused.
+        against: The programs to compare with.
         rounds: Rounds per side; the first is not timed.
         rows: Samples per peer.
         cores: Cores available to each side.
@@ -66,7 +66,7 @@ class Race:
 
     model: str
     peers: int
-    aims: dict[str, float | None]
+    against: tuple[str, ...]
     rounds: int = 4
     rows: int = 200
     cores: int = 1
@@ -76,25 +76,23 @@ class Race:
 
 LARGE = {"cores": 2, "workers": 2, "turns": 1}
 RACES = {
-    "softmax": Race(
-        "softmax", 100, {"gossipy": 25, LOOP: 14, "decentralizepy": None}, 8
-    ),
-    "mlp": Race("mlp", 100, {"gossipy": 11, LOOP: 6, "decentralizepy": None}, 6),
-    "cnn": Race("cnn", 16, {"gossipy": 3, LOOP: 2.5, "decentralizepy": None}, 7),
-    "small-cnn": Race("small-cnn", 16, {"gossipy": 3, LOOP: 2.5}),
-    "tanh": Race("tanh", 16, {LOOP: 1.2}, 8),
-    "lenet": Race("lenet", 16, {LOOP: 1.2}),
-    "gru": Race("gru", 16, {LOOP: 1.2}),
-    "lstm": Race("lstm", 16, {LOOP: 1.2}),
-    "prelu": Race("prelu", 16, {LOOP: 1.2}, 8),
-    "prelu-drop": Race("prelu-drop", 16, {LOOP: 1.2}, 8),
-    "separable": Race("separable", 16, {LOOP: 1.2}, 8),
-    "transformer": Race("transformer", 16, {LOOP: 1.2}),
-    "transformer-drop": Race("transformer-drop", 16, {LOOP: 1.2}),
-    "resnet8": Race("resnet8", 16, {LOOP: 1.2}, rows=32),
-    "softmax-100": Race("softmax", 100, {"flower": 100}, 6, cores=2),
-    "softmax-1000": Race("softmax", 1000, {"flower": 100}, **LARGE),
-    "mlp-1000": Race("mlp", 1000, {"gossipy": 9}, **LARGE),
+    "softmax": Race("softmax", 100, ("gossipy", LOOP, "decentralizepy"), 8),
+    "mlp": Race("mlp", 100, ("gossipy", LOOP, "decentralizepy"), 6),
+    "cnn": Race("cnn", 16, ("gossipy", LOOP, "decentralizepy"), 7),
+    "small-cnn": Race("small-cnn", 16, ("gossipy", LOOP)),
+    "tanh": Race("tanh", 16, (LOOP,), 8),
+    "lenet": Race("lenet", 16, (LOOP,)),
+    "gru": Race("gru", 16, (LOOP,)),
+    "lstm": Race("lstm", 16, (LOOP,)),
+    "prelu": Race("prelu", 16, (LOOP,), 8),
+    "prelu-drop": Race("prelu-drop", 16, (LOOP,), 8),
+    "separable": Race("separable", 16, (LOOP,), 8),
+    "transformer": Race("transformer", 16, (LOOP,)),
+    "transformer-drop": Race("transformer-drop", 16, (LOOP,)),
+    "resnet8": Race("resnet8", 16, (LOOP,), rows=32),
+    "softmax-100": Race("softmax", 100, ("flower",), 6, cores=2),
+    "softmax-1000": Race("softmax", 1000, ("flower",), **LARGE),
+    "mlp-1000": Race("mlp", 1000, ("gossipy",), **LARGE),
 }
 
 
@@ -189,7 +187,7 @@ def compared(theirs: list[Turn], ours: list[Turn]) -> dict[str, Any]:
 def run(name: str, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """Yield a row per competing program: its results, or why it was skipped."""
     race = RACES[name]
-    theirs, ours = {who: [] for who in race.aims if who in args.against}, []
+    theirs, ours = {who: [] for who in race.against if who in args.against}, []
     skipped = {}
     if cores() < race.cores:
         skipped = dict.fromkeys(theirs, f"needs {race.cores} cores, has {cores()}")
@@ -231,7 +229,7 @@ def line_of(row: dict[str, Any]) -> str:
 
 def with_rows(page: str, rows: list[dict[str, Any]]) -> str:
     """Return the document with these rows updated in its table."""
-    order = [(name, who) for name, race in RACES.items() for who in race.aims]
+    order = [(name, who) for name, race in RACES.items() for who in race.against]
     return with_lines(page, HEAD, [line_of(row) for row in rows], order)
 
 
@@ -262,7 +260,7 @@ def arguments(given: list[str] | None) -> argparse.Namespace:
         name
         for name in args.races
         if args.cores in (None, RACES[name].cores)
-        and RACES[name].aims.keys() & args.against
+        and set(RACES[name].against) & set(args.against)
     ]
     if not args.races:
         parser.error("races: none fits --against and --cores; leave one of them out")

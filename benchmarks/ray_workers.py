@@ -38,7 +38,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
 from dfl_unlearn.topology.files import load_topology
 
-AIMS = {"ring": 1.7, "random-regular": 1.5}  # one worker's time over two workers'
+NETWORKS = ("ring", "random-regular")
 # peers, rounds, epochs per round
 GRID = (
     (64, 200, 1.0),
@@ -91,7 +91,7 @@ def per_round(jobs: list[str], peers: int, rounds: int) -> None:
     )
     data = make_data(peers)
     with ray_session(3):
-        for job, network in product(jobs, AIMS):
+        for job, network in product(jobs, NETWORKS):
             sides = [
                 started(b, job, data, 10_000, 1.0, network)
                 for b in (Inline(), on_ray(1), on_ray(2))
@@ -108,12 +108,10 @@ def per_round(jobs: list[str], peers: int, rounds: int) -> None:
                     times[-1].append(time.perf_counter() - began)
             inline, one, two = (statistics.median(c) for c in zip(*times, strict=True))
             ratio = statistics.median(b / c for _, b, c in times)
-            met = "met" if ratio >= AIMS[network] else "MISSED"
             print(
                 f"{job:8} {network:14} {peers:5d} {inline * 1e3:7.1f} ms "
                 f"{one * 1e3:7.1f} ms {two * 1e3:7.1f} ms  one / two {ratio:.2f} "
-                f"(inline / two {statistics.median(a / c for a, _, c in times):.2f})  "
-                f"aim {AIMS[network]:g}: {met}",
+                f"(inline / two {statistics.median(a / c for a, _, c in times):.2f})",
                 flush=True,
             )
             for side in sides:
@@ -150,10 +148,9 @@ def grid(sizes: tuple[tuple[int, int, float], ...]) -> None:
         ]
         inline, ray, auto = (min(taken) for taken in zip(*runs, strict=True))
         ratio = min(inline, ray) / auto
-        met = "met" if ratio >= 0.95 else "MISSED"
         print(
             f"{peers:5d} {rounds:6d}{inline:8.1f} s{ray:8.1f} s{auto:8.1f} s"
-            f"  {ratio:.2f}  aim 0.95: {met}",
+            f"  {ratio:.2f}",
             flush=True,
         )
 

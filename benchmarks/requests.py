@@ -15,7 +15,7 @@ import time
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-from tables import verdict, write_table
+from tables import write_table
 
 from dfl_unlearn import (
     ForgetRequest,
@@ -57,7 +57,7 @@ def main() -> int:
     seconds = time.perf_counter() - trained
     print(
         f"trained in {trained - began:.1f} s; {len(requests)} requests in "
-        f"{seconds:.1f} s, all certified  {verdict(seconds, 300, at_most=True)}"
+        f"{seconds:.1f} s, all certified"
     )
     wrong = 0
     for owner, mus in shifts.items():

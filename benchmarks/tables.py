@@ -39,10 +39,3 @@ def with_lines(
     }
     table = "".join(f"{known[key]}\n" for key in order if key in known)
     return f"{before}{head}{table}\n{after}"
-
-
-def verdict(value: float, aim: float, *, at_most: bool = False) -> str:
-    """Return a label stating whether a value meets a threshold."""
-    reached = value <= aim if at_most else value >= aim
-    sign = "<=" if at_most else ">="
-    return f"aim {sign} {aim:g}: {'met' if reached else 'MISSED'}"

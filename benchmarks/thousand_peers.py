@@ -14,7 +14,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from tables import verdict, write_table
+from tables import write_table
 
 from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate
 from dfl_unlearn.data.batch import TensorBatch
@@ -79,9 +79,8 @@ def main() -> None:
     seconds = time.perf_counter() - began
     (memory, files), each = peak(), clock.seconds / args.rounds
     print(
-        f"{args.rounds} rounds of {each:.2f} s  {verdict(each, 2, at_most=True)}; peak "
-        f"{memory:.2f} GB and {files:.2f} GB of files  "
-        f"{verdict(memory, 1.5, at_most=True)}"
+        f"{args.rounds} rounds of {each:.2f} s; peak "
+        f"{memory:.2f} GB and {files:.2f} GB of files"
     )
     print(
         f"whole run with {len(run.history.rounds)} evaluations of all peers on 1,000 "

@@ -15,7 +15,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 from engine import SAMPLES, Engine, make_data, seconds
-from tables import verdict, write_table
+from tables import write_table
 
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.topology.files import load_topology
@@ -45,8 +45,7 @@ def main() -> None:
             )
             print(
                 f"{job}, {kernel}: equal {a:,.0f} samples/s, sizes {sizes.min()} to "
-                f"{sizes.max()} {b:,.0f} samples/s, ratio {ratio:.2f}  "
-                f"{verdict(ratio, 0.9)}"
+                f"{sizes.max()} {b:,.0f} samples/s, ratio {ratio:.2f}"
             )
             rows.append(
                 {

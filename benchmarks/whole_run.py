@@ -19,7 +19,7 @@ from pathlib import Path
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 from engine import BATCH, RATE, make_data
-from tables import verdict, write_table
+from tables import write_table
 
 from dfl_unlearn import load_topology, simulate
 from dfl_unlearn.data.batch import TensorBatch
@@ -70,7 +70,7 @@ def main() -> None:
         f"{args.rounds} rounds {inside.seconds:.1f} s, whole run "
         f"{ended - began:.1f} s, of which influence ({trace.mode}) "
         f"{ended - trained:.2f} s; outside training and mixing "
-        f"{100 * share:.1f} %  {verdict(100 * share, 15, at_most=True)}"
+        f"{100 * share:.1f} %"
     )
     write_table(
         "whole_run",

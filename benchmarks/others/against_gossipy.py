@@ -7,7 +7,7 @@ from the UCI repository: 57 features and the label, comma-separated.
 
 gossipy's token simulator deviates from the algorithm in two ways, so there are two
 comparisons. ``shipped`` is unmodified gossipy against a trainer with the same
-deviations. ``mended`` is gossipy without them against unmodified ``async-gossip``.
+deviations. ``corrected`` is gossipy without them against unmodified ``async-gossip``.
 """
 
 import argparse
@@ -30,7 +30,7 @@ PEERS = 100
 EVERY = 10  # rounds between evaluations; gossipy evaluates 10 % of peers per round
 TITLES = {
     "shipped": "unmodified gossipy; ours with its two deviations",
-    "mended": "corrected gossipy; our async-gossip",
+    "corrected": "corrected gossipy; our async-gossip",
 }
 
 
@@ -66,9 +66,9 @@ class AsShipped(AsyncGossip):
         super()._send(network, message._replace(model=shared))
 
 
-def ours(data, graph, layer, *, seed, rounds, mended):
+def ours(data, graph, layer, *, seed, rounds, corrected):
     """Return rounds, messages and mean accuracy of one run, and its CPU seconds."""
-    trainer = (AsyncGossip if mended else AsShipped)(
+    trainer = (AsyncGossip if corrected else AsShipped)(
         period_s=100.0,
         jitter=0.1,
         parts=4,
@@ -112,7 +112,7 @@ def race(path: Path, *, seeds: int, rounds: int) -> pd.DataFrame:
     rows = []
     for variant in TITLES:
         for seed in range(seeds):
-            same = {"seed": seed, "rounds": rounds, "mended": variant == "mended"}
+            same = {"seed": seed, "rounds": rounds, "corrected": variant == "corrected"}
             curve, theirs = gossipy_side.train(parts, graph, **same)
             times = theirs, curve.scoring_s
             rows += [(variant, "gossipy", seed, *at, *times) for at in curve.points]

@@ -96,7 +96,7 @@ def first_model(features: int, seed: int) -> torch.nn.Module:
 
 
 def train(
-    parts: DataDispatcher, graph: nx.Graph, *, seed: int, rounds: int, mended: bool
+    parts: DataDispatcher, graph: nx.Graph, *, seed: int, rounds: int, corrected: bool
 ) -> tuple[Curve, float]:
     """Return the curve and the CPU seconds of one run."""
     gossipy.LOG.setLevel(logging.WARNING)
@@ -106,7 +106,7 @@ def train(
     handler.roc_auc_score = lambda *given: np.float64(area(*given))
     model = first_model(parts.data_handler.size(1), seed)
     began = time.process_time()
-    learner = (OwnCopies if mended else handler.PartitionedTMH)(
+    learner = (OwnCopies if corrected else handler.PartitionedTMH)(
         model,
         sampling.TorchModelPartition(model, 4),
         torch.optim.SGD,
@@ -115,7 +115,7 @@ def train(
         create_model_mode=core.CreateModelMode.UPDATE,
     )
     network = core.StaticP2PNetwork(len(graph), nx.to_numpy_array(graph))
-    node = ReactingReceiver if mended else PartitioningBasedNode
+    node = ReactingReceiver if corrected else PartitioningBasedNode
     simulator = simul.TokenizedGossipSimulator(
         node.generate(parts, network, learner, TICKS, sync=True),
         parts,
