@@ -15,6 +15,8 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 # Tests never reach a network, whatever a library would look up there.
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ.setdefault("TRANSFORMERS_OFFLINE", "1")
+# Progress depends on the clock; its tests use the fixture ``progress_clock``.
+os.environ["DFL_UNLEARN_PROGRESS"] = "0"
 
 # Helpers lie beside the tests of their part, and above those of its folders.
 HERE = Path(__file__).parent
@@ -54,3 +56,44 @@ def pytest_collection_finish():
     """Keep imported libraries and collected tests out of every garbage collection."""
     gc.freeze()
     gc.set_threshold(20_000)
+
+
+class ProgressClock:
+    """A clock for progress that moves only when told to."""
+
+    def __init__(self, progress):
+        self.now, self._progress = 0.0, progress
+
+    def wait(self, seconds):
+        """Let time pass, then do what the background thread would."""
+        self.now += seconds
+        self._progress._display.refresh()
+
+
+@pytest.fixture
+def progress_clock(monkeypatch):
+    """Turn progress on, with a fake clock in place of the background thread."""
+    from dfl_unlearn._core import progress
+
+    clock = ProgressClock(progress)
+    monkeypatch.delenv(progress.SWITCH)
+    monkeypatch.setattr(progress, "monotonic", lambda: clock.now)
+    monkeypatch.setattr(progress, "_display", progress._Display())
+    monkeypatch.setattr(progress._Display, "start_thread", lambda self: None)
+    return clock
+
+
+@pytest.fixture
+def slow_phases(progress_clock, monkeypatch):
+    """Let a minute pass at the start of every phase and with every counted step."""
+    from dfl_unlearn._core.progress import Phase
+
+    def then_wait(method):
+        def slow(*args):
+            method(*args)
+            progress_clock.wait(60)
+
+        return slow
+
+    monkeypatch.setattr(Phase, "open", then_wait(Phase.open))
+    monkeypatch.setattr(Phase, "advance", then_wait(Phase.advance))
