@@ -19,9 +19,14 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.files.array_file import read_arrays
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.subsampled_test_set import describe_test_subset
+from dfl_unlearn.data.subsampled_test_set import (
+    describe_test_subset,
+    num_test_samples_used,
+    subsample_test_set,
+)
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.events.communication_cost import Traffic, count_traffic
@@ -40,6 +45,7 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.rounds.evaluation_history import History, local_test_scores
+from dfl_unlearn.engine.scoring.curve_samples import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.dsgd_assumptions import byzantine_assumptions
@@ -147,6 +153,16 @@ class TrainedRun:
         """Display name of the metric in ``history.accuracy``; higher is better."""
         words = {"mse": "negative mean squared error", "loss": "negative mean loss"}
         return words.get(self.score, "test accuracy")
+
+    @property
+    def curve_test_set(self) -> TensorBatch:
+        """The test samples of ``history.accuracy`` before the last round.
+
+        By default this is a subset of a large test set, evenly spaced by label; see
+        ``SimulationConfig.evaluate_rows``.
+        """
+        rows = self.info.get("arithmetic", {}).get(CURVE, self.config.evaluate_rows)
+        return subsample_test_set(self.data.test, self.data.n, rows)
 
     @classmethod
     def from_states(
@@ -477,11 +493,24 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
 
 
 def describe_scored_test_samples(run: TrainedRun) -> str:
-    """Describe the test samples behind the history's scores; empty if all are used."""
+    """Describe the test samples behind the final scores; empty if all are used."""
     rows = len(run.data.test)
     if few := run.info.get("arithmetic", {}).get(ESTIMATED):
         return f"estimated from {few} of {rows:,} test samples"
     return describe_test_subset(rows, run.data.n, run.config.evaluate_rows)
+
+
+def describe_curve_test_samples(run: TrainedRun) -> str:
+    """Describe the test samples behind the training curve; empty if all are used."""
+    size, rows = run.info.get("arithmetic", {}).get(CURVE), len(run.data.test)
+    final = describe_scored_test_samples(run)
+    if size is None or run.config.evaluate_every >= run.state.round:
+        return final
+    last = num_test_samples_used(rows, run.data.n)
+    return (
+        f"measured on {size:,} of {rows:,} test samples, and the last round on "
+        f"{f'{last:,}' if final else 'all'}"
+    )
 
 
 def _format_sample_counts(rows: NDArray[np.int64]) -> str:
@@ -504,9 +533,9 @@ def _format_model(run: TrainedRun) -> str:
 
 def _format_score(run: TrainedRun) -> str:
     """Format the final score: the mean over peers and the worst peer."""
-    if run.history is None or not len(run.history.rounds):
+    if run.history is None or not len(run.history.final.rounds):
         return ""
-    last = run.history.accuracy[-1]
+    last = run.history.final.accuracy[-1]
     if not np.isfinite(last).all():
         return ""
     members = run.topology.members

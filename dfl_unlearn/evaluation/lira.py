@@ -39,6 +39,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -376,7 +377,7 @@ def _shadow_data_and_request(
 
 def _target_scores(state: PeerState, run: TrainedRun, targets: Targets) -> Floats:
     """Return every peer's logit scores of the targets, shape ``(N, 2k)``."""
-    logits = run.model.predict_all(state.params, targets.batch.inputs)
+    logits = Predictor(run.model, state.params)(targets.batch.inputs)
     return true_class_log_odds(
         logits.double().cpu().numpy(), targets.batch.labels.numpy()
     )

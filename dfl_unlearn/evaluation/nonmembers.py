@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.view import EvaluationView
+from dfl_unlearn.evaluation.view import EvaluationView, Subset
 
 ROWS = 2000
 """Maximum samples per side of an attack; more are subsampled within each class."""
@@ -84,8 +84,8 @@ def matched_nonmembers(view: EvaluationView) -> MatchedSamples:
     inside, outside = places[0], places[1:].flatten()
     return MatchedSamples(
         view=view,
-        members=TensorBatch(forgotten.inputs[inside], forgotten.labels[inside]),
-        others=TensorBatch(tests.inputs[outside], tests.labels[outside]),
+        members=Subset.of(forgotten, inside),
+        others=Subset.of(tests, outside),
         times=len(places) - 1,
     )
 
@@ -140,7 +140,7 @@ def loss_attack_samples(view: EvaluationView) -> tuple[TensorBatch, TensorBatch]
         len(tests), count, replace=False
     )
     index = torch.from_numpy(np.sort(drawn))
-    return forgotten, TensorBatch(tests.inputs[index], tests.labels[index])
+    return forgotten, Subset.of(tests, index)
 
 
 def subsample_evenly(batch: TensorBatch, most: int = ROWS) -> TensorBatch:
@@ -148,7 +148,7 @@ def subsample_evenly(batch: TensorBatch, most: int = ROWS) -> TensorBatch:
     if len(batch) <= most:
         return batch
     index = torch.arange(most) * len(batch) // most
-    return TensorBatch(batch.inputs[index], batch.labels[index])
+    return Subset.of(batch, index)
 
 
 def _class_labels(batch: TensorBatch) -> Index:

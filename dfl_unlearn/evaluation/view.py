@@ -1,7 +1,7 @@
 """``evaluate``, and the frozen view of an outcome that metrics read.
 
-Predictions are computed in blocks of samples and cached up to ``CACHE_BYTES``. Metrics
-on the same samples share them, and 1,000 peers on 10,000 samples still fit in memory.
+Predictions are computed in blocks of samples and cached up to ``CACHE_BYTES``. All
+metrics of a model thus share one pass over each set, even if they use a subset of it.
 """
 
 import logging
@@ -9,18 +9,17 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import islice
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.nn.functional import linear
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.peer_names import peer_labels
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData, TensorBatch
 from dfl_unlearn.data.subsampled_test_set import (
@@ -29,6 +28,7 @@ from dfl_unlearn.data.subsampled_test_set import (
 )
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
+from dfl_unlearn.engine.scoring.inference import BLOCK_ROWS, Predictor, row_blocks
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -55,9 +55,7 @@ CACHE_BYTES = 2**30
 RETAIN_ROWS = 10_000
 """Maximum number of retain samples evaluated; more are subsampled evenly."""
 
-_BLOCK_FLOATS = 2**22  # outputs of all peers on one block of samples
-_BLOCK_ROWS = 1024
-_LOOPED_PEERS = 1024  # above this, stacks of linear layers are batched over peers
+_SHARED_BYTES = CACHE_BYTES // 8  # subsets of larger predictions are recomputed
 _QUIET_SECONDS = 5.0
 
 _ORDER = (*SETS, "")
@@ -72,12 +70,29 @@ Row = dict[str, Any]
 _log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, eq=False)
+class Subset(TensorBatch):
+    """Samples of a larger batch, whose predictions are taken from that batch's."""
+
+    whole: TensorBatch
+    index: Tensor
+
+    @classmethod
+    def of(cls, batch: TensorBatch, index: Tensor) -> "Subset":
+        """Return the samples of a batch at the given positions."""
+        inputs, labels = batch.inputs[index], batch.labels[index]
+        if isinstance(batch, Subset):
+            batch, index = batch.whole, batch.index[index]
+        return cls(inputs, labels, batch, index)
+
+
 class Cache:
     """A tensor cache with a size limit in bytes and no eviction."""
 
     def __init__(self, limit: int = CACHE_BYTES) -> None:
         """Create a cache of ``limit`` bytes; what does not fit is recomputed."""
         self.free = limit
+        self.sets: dict[SetName, TensorBatch] = {}
         self._kept: dict[tuple[object, ...], Tensor] = {}
         self._common: set[tuple[object, ...]] = set()
 
@@ -267,18 +282,12 @@ class EvaluationView:
             MissingInputError: If the set is empty.
         """
         validate.one_of(SETS, name=name)
-        if name == "test":
-            batch = self.holdout
-        else:
-            index = self.cache.get(
-                ("rows", name),
-                lambda: torch.from_numpy(self._store_indices(name)),
-                common=True,
-            )
-            store = self.data.store
-            batch = TensorBatch(
-                store.inputs.index_select(0, index), store.labels[index]
-            )
+        sets, store = self.cache.sets, self.data.store
+        if name != "test" and name not in sets:
+            index = torch.from_numpy(self._store_indices(name))
+            inputs = store.inputs.index_select(0, index)
+            sets[name] = TensorBatch(inputs, store.labels[index])
+        batch = self.holdout if name == "test" else sets[name]
         if len(batch) == 0:
             raise MissingInputError(
                 f"{name}: must have at least one sample to evaluate on, got none; add "
@@ -321,15 +330,32 @@ class EvaluationView:
         """
         batch = self.rows(name)
         views = [self.at(world) for world in worlds or (self.world,)]
-        outputs = self.n * max(1, self.data.num_classes)
-        width = min(_BLOCK_ROWS, -(-_BLOCK_FLOATS // outputs))
-        whole = len(batch) <= width
-        for rows in _slices(len(batch), width):
-            given = [view._predictions(name, batch, rows) for view in views]
-            if whole:
-                yield batch, given
+        with phase(f"{name} set", len(batch), unit="samples") as progress:
+            for rows in row_blocks(len(batch), self.n, self.data.num_classes):
+                given = [view._predictions(name, batch, rows) for view in views]
+                progress.done = rows.stop
+                if rows == slice(0, len(batch)):
+                    yield batch, given
+                else:
+                    yield TensorBatch(batch.inputs[rows], batch.labels[rows]), given
+
+    def predictions(self, batch: TensorBatch) -> Iterator[tuple[slice, Tensor]]:
+        """Yield all peers' predictions on any samples, in blocks.
+
+        Args:
+            batch: Any B samples. If they are one of the sets, or a ``Subset`` of one,
+                its cached predictions are used.
+
+        Yields:
+            The positions of k samples, and their logits ``(N, k, C)`` (``(N, k)`` for
+            regression). Do not modify them.
+        """
+        shared = self._shared_predictions(batch, slice(None))
+        for rows in row_blocks(len(batch), self.n, self.data.num_classes):
+            if shared is None:
+                yield rows, self._predictor(batch.inputs[rows])
             else:
-                yield TensorBatch(batch.inputs[rows], batch.labels[rows]), given
+                yield rows, shared[:, rows]
 
     def logits(self, batch: TensorBatch, peer: int) -> NDArray[np.float64]:
         """Return one peer's outputs on a batch.
@@ -341,9 +367,11 @@ class EvaluationView:
         Returns:
             Shape ``(B, C)`` (``(B,)`` for regression).
         """
-        row = self.state.params[peer : peer + 1]
-        outputs = self.model.predict_all(row, batch.inputs)[0].double().cpu()
-        found: NDArray[np.float64] = outputs.numpy()
+        one = slice(peer, peer + 1)
+        outputs = self._shared_predictions(batch, one)
+        if outputs is None:
+            outputs = Predictor(self.model, self.state.params[one])(batch.inputs)
+        found: NDArray[np.float64] = outputs[0].double().cpu().numpy()
         return found
 
     @torch.no_grad()
@@ -356,38 +384,27 @@ class EvaluationView:
         Returns:
             Data term of the loss, shape ``(N, B)`` float64.
         """
-        params = self.state.params
+        model, params = self.model, self.state.params
         out = torch.empty(self.n, len(batch), dtype=torch.float64)
-        if self.n > _LOOPED_PEERS and self.model.structure is not None:
-            outputs = self.n * max(1, self.data.num_classes)
-            for rows in _slices(len(batch), -(-_BLOCK_FLOATS // outputs)):
-                found = self.model.predict_all(params, batch.inputs[rows]).flatten(0, 1)
+        if type(model) is FlatModel and model.loss_name != "custom":
+            for rows, found in self.predictions(batch):
                 labels = batch.labels[rows].repeat(self.n)
-                out[:, rows] = self.model.losses_of(found, labels).view(self.n, -1)
+                losses = model.losses_of(found.flatten(0, 1), labels)
+                out[:, rows] = losses.view(self.n, -1)
             return out
-        for rows in _slices(len(batch), _BLOCK_ROWS):
-            features = as_float_inputs(batch.inputs[rows], params.dtype)
-            out[:, rows] = self._losses_by_peer(features, batch.labels[rows])
+        for at in range(0, len(batch), BLOCK_ROWS):  # the loss needs the raw outputs
+            rows = slice(at, at + BLOCK_ROWS)
+            part = as_float_inputs(batch.inputs[rows], params.dtype), batch.labels[rows]
+            out[:, rows] = torch.stack([model.sample_losses(x, part) for x in params])
         return out
 
-    def _losses_by_peer(self, features: Tensor, labels: Tensor) -> Tensor:
-        """Return ``(N, k)`` losses, bitwise identical to each peer's module."""
-        model, params, stack = self.model, self.state.params, self.model.structure
-        layers = stack.layers if stack and stack.loss == "cross-entropy" else ()
-        if len(layers) != 1 or layers[0].bias is None or layers[0].activation != "none":
-            return torch.stack(
-                [model.sample_losses(row, (features, labels)) for row in params]
-            )
-        # For softmax regression, the module call costs more than the matrix product.
-        x = features.reshape(len(features), -1)
-        peers = zip(
-            layers[0].weight.view(params), layers[0].bias.view(params), strict=True
-        )
-        out = []
-        together = max(1, _BLOCK_FLOATS // (len(x) * layers[0].weight.shape[0]))
-        while outputs := [linear(x, *own) for own in islice(peers, together)]:
-            out.append(model.losses_of(torch.cat(outputs), labels.repeat(len(outputs))))
-        return torch.cat(out).view(self.n, -1)
+    @cached_property
+    def cached_as(self) -> World:
+        """The world in this view's cache keys: ``reference`` if it has equal models."""
+        other = self.reference
+        ours = self.state.params
+        equal = other and other.params.dtype == ours.dtype and other.params.equal(ours)
+        return "reference" if equal else self.world
 
     @cached_property
     def classes_gone(self) -> tuple[int, ...]:
@@ -428,7 +445,7 @@ class EvaluationView:
             )
         if len(index) == len(tests):
             return tests
-        return TensorBatch(tests.inputs[index], tests.labels[index])
+        return Subset.of(tests, index)
 
     def check_task(self, metric: str, *, classes: bool) -> None:
         """Check that the task is classification or regression, as a metric needs.
@@ -473,12 +490,26 @@ class EvaluationView:
 
     def _predictions(self, name: SetName, batch: TensorBatch, rows: slice) -> Tensor:
         """Return all peers' outputs on a slice of a set, cached if they fit."""
+        return self.cache.get(
+            (self.cached_as, name, rows.start),
+            lambda: self._predictor(batch.inputs[rows]),
+            common=self.cached_as == "reference",
+        )
 
-        def compute() -> Tensor:
-            return self.model.predict_all(self.state.params, batch.inputs[rows])
+    @cached_property
+    def _predictor(self) -> Predictor:
+        return Predictor(self.model, self.state.params)
 
-        key = (self.world, name, rows.start)
-        return self.cache.get(key, compute, common=self.world == "reference")
+    def _shared_predictions(self, batch: TensorBatch, peers: slice) -> Tensor | None:
+        """Return the samples' part of their set's predictions; None without a set."""
+        whole = batch.whole if isinstance(batch, Subset) else batch
+        sets: dict[SetName, TensorBatch] = {**self.cache.sets, "test": self.holdout}
+        name = next((name for name, rows in sets.items() if rows is whole), None)
+        outputs = self.n * len(whole) * max(1, self.data.num_classes)
+        if name is None or outputs * self.state.params.itemsize > _SHARED_BYTES:
+            return None
+        found = torch.cat([given[0][peers] for _, given in self.blocks(name)], dim=1)
+        return found[:, batch.index] if isinstance(batch, Subset) else found
 
 
 def evaluate(
@@ -539,14 +570,16 @@ def evaluate_outcomes(
     Consecutive outcomes with the same run, request and reference share the evaluation
     of the original and retrained models.
     """
-    tables, cache, last = [], Cache(), None
-    for outcome in outcomes:
-        if last is not None and _share_run_and_request(last, outcome):
-            cache.keep_common()
-        else:
-            cache = Cache()
-        view, last = replace(EvaluationView.of(outcome), cache=cache), outcome
-        tables.append(_evaluate_view(view, metrics, WORLDS, tell, optional))
+    tables, cache, last, outcomes = [], Cache(), None, list(outcomes)
+    with phase("evaluating", len(outcomes), unit="protocols") as progress:
+        for outcome in outcomes:
+            if last is not None and _share_run_and_request(last, outcome):
+                cache.keep_common()
+            else:
+                cache = Cache()
+            view, last = replace(EvaluationView.of(outcome), cache=cache), outcome
+            tables.append(_evaluate_view(view, metrics, WORLDS, tell, optional))
+            progress.advance()
     return tables
 
 
@@ -588,8 +621,12 @@ def _evaluate_view(
     ordered = sorted(names, key=lambda name: _ORDER.index(_metric_info(name).set))
     views = [view.at(world) for world in seen]
     told = time.monotonic()
-    with limited_threads(outcome.run.config.threads):
+    with (
+        limited_threads(outcome.run.config.threads),
+        phase(f"metrics of {outcome.label}", len(ordered)) as progress,
+    ):
         for k, name in enumerate(ordered, 1):
+            progress.done, progress.detail = k - 1, name
             if tell is not None and time.monotonic() - told >= _QUIET_SECONDS:
                 tell(f"measuring {outcome.label}: {name}, {k} of {len(ordered)}")
                 told = time.monotonic()
@@ -685,8 +722,3 @@ def _default_metric_names() -> list[str]:
 
 def _metric_info(name: str) -> MetricInfo:
     return info_of(registry.get(name))
-
-
-def _slices(count: int, width: int) -> Iterator[slice]:
-    for start in range(0, count, width):
-        yield slice(start, min(start + width, count))

@@ -42,6 +42,10 @@ from dfl_unlearn.models.modules.float64_support import (
     call_in_float32,
     cast_like,
 )
+from dfl_unlearn.models.modules.inference_layout import (
+    InferenceLayout,
+    inference_layout,
+)
 from dfl_unlearn.models.modules.initialization import (
     Start,
     frozen_params_to_buffers,
@@ -503,21 +507,24 @@ class FlatModel:
         features = as_float_inputs(inputs.to(params.device), params.dtype)
         if self.structure is not None:
             return self._predict_all_batched(self.structure, params, features)
-        # Batching convolutions over peers is slower than a loop on a CPU. With only
-        # pooling and ReLU between them, channels-last is 1.2 times as fast (28 x 28
-        # pixels, torch 2.15); other models are slower with it.
-        last = self.convolutions is not None
-        layout = torch.channels_last if last else torch.contiguous_format
-        chunks = torch.split(features, self.rows_at_a_time)
-        outputs = []
-        for row in params:
+
+        def outputs(row: Tensor, x: Tensor, layout: InferenceLayout) -> Tensor:
             named = {
-                name: part.contiguous(memory_format=layout) if part.ndim == 4 else part
-                for name, part in self.named(row).items()
+                name: p.contiguous(memory_format=layout.weights) if p.ndim == 4 else p
+                for name, p in self.named(row).items()
             }
-            parts = [self._outputs(named, x) for x in chunks]
-            outputs.append(self._expand_single_logit(torch.cat(parts)))
-        return torch.stack(outputs)
+            parts = [self._outputs(named, some) for some in x.split(layout.rows)]
+            return self._expand_single_logit(torch.cat(parts))
+
+        def trial(weights: torch.memory_format) -> Tensor:
+            return outputs(params[0], features[:2], InferenceLayout(weights, 2))
+
+        layout = InferenceLayout(torch.contiguous_format, self.rows_at_a_time)
+        if params.device.type == "cpu" and len(features) > 2:
+            layout = inference_layout(self._module, trial, self.rows_at_a_time)
+        # On a CPU, batching convolutions over peers is slower than a loop. Inference
+        # mode would make tensors that a module caches unusable in later training.
+        return torch.stack([outputs(row, features, layout) for row in params])
 
     def sample_losses(self, params: Tensor, batch: Batch) -> Tensor:
         """Return the data term of each sample.

@@ -1,7 +1,8 @@
 """Writing of metrics and checkpoints to a run folder during training."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
 from dfl_unlearn._core.graceful_shutdown import StoppedError, defer_signals
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -40,7 +41,7 @@ class CheckpointWriter(NullCheckpointer):
         self._kept: int | None = None
         self._states: Written = {}
         self._written = {
-            int(row["round"]) for row in folder.records() if row.get("type") == "round"
+            _row_identity(row) for row in folder.records() if row.get("type") == "round"
         }
 
     @contextmanager
@@ -65,10 +66,14 @@ class CheckpointWriter(NullCheckpointer):
         return defer_signals()
 
     def on_evaluate(self, row: Evaluated) -> None:
-        """Append a round's metrics, unless they were written before an interruption."""
-        if row[0] not in self._written:
-            self._folder.append(round_metrics_record(*row))
-            self._written.add(row[0])
+        """Append a round's metrics, unless they were written before an interruption.
+
+        Other scores for the same round, as in an extended run, supersede earlier ones.
+        """
+        record = round_metrics_record(*row)
+        if (identity := _row_identity(record)) not in self._written:
+            self._folder.append(record)
+            self._written.add(identity)
 
     def _save_if_due(
         self, done: int, seconds: float, snapshot: TakeSnapshot, *, stopping: bool
@@ -102,3 +107,7 @@ class CheckpointWriter(NullCheckpointer):
             f"{text.removesuffix('.')}. Rounds up to the last checkpoint are saved; "
             f"{self._resume_hint}"
         )
+
+
+def _row_identity(record: Mapping[str, Any]) -> tuple[int, int]:
+    return int(record["round"]), hash(repr(record.get("accuracy")))

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -26,9 +27,15 @@ from dfl_unlearn.engine.match_inputs import (
     match_peer_names,
 )
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.evaluation_history import peer_scores, versions
+from dfl_unlearn.engine.rounds.evaluation_history import (
+    DeferredHistory,
+    History,
+    peer_scores,
+    versions,
+)
 from dfl_unlearn.engine.rounds.shard import unaveraged_layer_slices
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.curve_samples import CURVE
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import optional_method
 from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
@@ -217,6 +224,7 @@ def retrain(
     *,
     seed_offset: int = 0,
     execution: ExecutionConfig | None = None,
+    curve: bool = True,
 ) -> TrainedRun:
     """Retrain a run from scratch on other data of the same peers.
 
@@ -226,6 +234,8 @@ def retrain(
         seed_offset: Added to the seed; 0 repeats all randomness (initial parameters,
             batch order).
         execution: Settings that affect only speed and display.
+        curve: If False, a curve on ``curve_test_set`` is not measured now. Reading the
+            result's ``history`` then repeats the retraining.
 
     Returns:
         The retrained run, without a folder.
@@ -238,9 +248,27 @@ def retrain(
         record=RecordPlan(parts=frozenset()),
     )
     used = run.info.get("arithmetic", {})
-    arithmetic = {"kernel": used["kernel"]} if "kernel" in used else {}
+    arithmetic = {key: used.get(key) for key in ("kernel", CURVE) if "kernel" in used}
     plan = TrainingPlan(run.topology, data, run.model, config, execution, arithmetic)
-    return train(plan, label="retraining", rng=run.rng if seed_offset == 0 else None)
+    rng = run.rng if seed_offset == 0 else None
+    retrained = train(plan, label="retraining", rng=rng, curve=curve)
+    return retrained if curve else with_deferred_curve(retrained)
+
+
+def with_deferred_curve(retrained: TrainedRun) -> TrainedRun:
+    """Return a retrained run that measures its skipped curve when it is read."""
+    if retrained.history is None or CURVE not in retrained.info["arithmetic"]:
+        return retrained
+    repeat = partial(_repeat_for_curve, retrained)
+    return replace(retrained, history=DeferredHistory(retrained.history.final, repeat))
+
+
+def _repeat_for_curve(retrained: TrainedRun) -> History:
+    again = retrain(retrained, retrained.data)
+    # Training with secure noise or third-party code may not be repeatable.
+    history = (again if again.digest == retrained.digest else retrained).history
+    assert history is not None
+    return history
 
 
 def plan_training(

@@ -429,7 +429,7 @@ def _format_test_metric(outcome: Outcome) -> str:
         if how := describe_test_subset(len(run.data.test), run.data.n):
             told[0] += f" ({how})"
     for name, other in (("before", run), ("retrained", outcome.reference)):
-        known = None if other is None else other.history
+        known = other.history.final if other and other.history else None
         if other is not None and known is not None and len(known.rounds):
             last = known.accuracy[-1, members].mean()
             part = f" ({how})" if (how := describe_scored_test_samples(other)) else ""

@@ -18,7 +18,7 @@ from dfl_unlearn.reporting.terminal import training_result_lines
 from dfl_unlearn.rng import RngTree
 
 
-def scored_blocks(monkeypatch, method="means"):
+def scored_blocks(monkeypatch, method):
     blocks, means = [], getattr(per_sample_scores.SampleScorer, method)
 
     def counted(self, params):
@@ -48,26 +48,6 @@ def test_fewer_rows_change_the_history_alone_and_are_named(tmp_path):
     assert not np.array_equal(run.history.accuracy, whole.history.accuracy)
     with pytest.raises(InvalidArgumentError, match=r"evaluate_rows: .* got 0"):
         SimulationConfig(evaluate_rows=0)
-
-
-@pytest.mark.parametrize(("stacked", "computed"), [(True, [2, 2, 1]), (False, [1, 1])])
-def test_equal_models_are_scored_once(monkeypatch, stacked, computed):
-    data = PeerData.load("digits", peers=7)
-    own = nn.Sequential(nn.Flatten(), nn.LayerNorm(64), nn.Linear(64, 10))
-    model = as_model("logistic" if stacked else own, data)
-    params = RngTree(0).normal((2, model.size), "init").float()[[0, 0, 0, 1, 0, 0, 1]]
-    right = model.predict_all(params, data.test.inputs).argmax(2) == data.test.labels
-    blocks = scored_blocks(monkeypatch)
-    monkeypatch.setattr(per_sample_scores, "SCORE_BYTES", 2 * len(data.test) * 10 * 4)
-    scores = evaluation_history.peer_scores(model, params, data)
-    assert scores.tolist() == right.double().mean(1).tolist()
-    assert scores[0] != scores[-1]
-    assert blocks == computed
-
-
-def test_models_that_differ_in_one_parameter_are_not_taken_for_equal():
-    params = torch.eye(200)[[*range(200), 0]]
-    assert per_sample_scores.find_duplicate_models(params).tolist() == [*range(200), 0]
 
 
 def test_large_networks_are_estimated_say_so_and_can_take_all_rows(monkeypatch):
@@ -161,5 +141,5 @@ def test_rough_means_are_the_means_also_where_classes_tie(name):
     params[0], params[1, :-10] = 0, 0
     scoring = per_sample_scores.SampleScorer(model, data.test, classes=10, like=params)
     np.testing.assert_array_equal(
-        scoring.approximate_mean_scores(params), scoring.means(params)
+        scoring.approximate_mean_scores(params), scoring(params).mean(dim=1).numpy()
     )

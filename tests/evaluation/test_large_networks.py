@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from dfl_unlearn.data import subsampled_test_set
+from dfl_unlearn.engine.scoring import inference
 from dfl_unlearn.evaluation import view
 from dfl_unlearn.experiment import read_experiment, run_experiment
 
@@ -32,7 +33,6 @@ def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path)
     assert lines[-1] == "measuring retrain: test-accuracy, 1 of 1"
 
     seen = view.EvaluationView.of(outcome)
-    looped = seen.losses(run.data.test)
-    monkeypatch.setattr(view, "_LOOPED_PEERS", 1)
-    monkeypatch.setattr(view, "_BLOCK_FLOATS", 500)
-    torch.testing.assert_close(seen.losses(run.data.test).float(), looped.float())
+    looped = [run.model.sample_losses(row, run.data.test) for row in seen.after.params]
+    monkeypatch.setattr(inference, "BLOCK_FLOATS", 500)
+    torch.testing.assert_close(seen.losses(run.data.test).float(), torch.stack(looped))

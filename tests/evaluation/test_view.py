@@ -16,6 +16,7 @@ from evaluation.outcomes import (
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.scoring import inference
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingInputError,
@@ -197,7 +198,7 @@ def test_the_cache_stops_at_its_limit():
 def test_values_do_not_depend_on_the_size_of_the_blocks(name, monkeypatch):
     outcome = random_outcome()
     whole = metrics.get(name)(EvaluationView.of(outcome))
-    monkeypatch.setattr(view_module, "_BLOCK_ROWS", 2)
+    monkeypatch.setattr(inference, "BLOCK_ROWS", 2)
     parts = metrics.get(name)(EvaluationView.of(outcome))
     torch.testing.assert_close(whole, parts, rtol=1e-12, atol=0)
 

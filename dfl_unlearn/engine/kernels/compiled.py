@@ -1,4 +1,4 @@
-"""Local steps in compiled C: the sources in ``c/`` execute a ``LayerProgram``.
+"""Local steps and predictions in C: the sources in ``c/`` execute a ``LayerProgram``.
 
 Samples are read in place, and a peer's step stays in cache from its first matrix
 product to its last. The last bits of results depend on the compiler and the processor.
@@ -134,13 +134,7 @@ class CompiledKernel(Kernel):
             op for op in program.operations if op.kind == LayerKind.DROPOUT
         ]
         self._masked = sum(op.size for op in self._dropouts)
-        self._work, self._zeros = [], []
-        for _ in range(threads):
-            work = ctypes.create_string_buffer(self._library.room(self._model))
-            zeros = np.zeros(self._library.arrange(self._model, work, None), np.uint8)
-            self._library.arrange(self._model, work, zeros.ctypes.data)
-            self._work.append(work)
-            self._zeros.append(zeros)
+        self._work = [_workspace(self._library, self._model) for _ in range(threads)]
 
     def step(
         self,
@@ -223,8 +217,8 @@ class CompiledKernel(Kernel):
         threads = len(self._work)
 
         def train(thread: int) -> None:
-            given = self._model, self._work[thread], rule, peers, taken, len(taken)
-            self._library.train(*given, thread, threads)
+            given = self._model, self._work[thread].layers, rule, peers, taken
+            self._library.train(*given, len(taken), thread, threads)
 
         others = [self._pool.submit(train, i) for i in range(1, threads)]
         try:
@@ -249,6 +243,41 @@ class CompiledKernel(Kernel):
         return masks
 
 
+def compiled_outputs(program: LayerProgram, params: Tensor, features: Tensor) -> Tensor:
+    """Return the outputs of ``(N, P)`` models on B samples, shape ``(N, B, outputs)``.
+
+    ``features`` has the dtype of ``params``, and dropout is off.
+    """
+    assert params.shape[1:] == (program.size,)
+    assert features.dtype == params.dtype
+    library = _load_typed_library(params.dtype)
+    rows = features.reshape(len(features), program.operations[0].size).contiguous()
+    params = params if params.stride(1) == 1 else params.contiguous()
+    model = _build_model_struct(program, rows.itemsize)
+    model.inputs = rows.data_ptr()
+    work, theta = _workspace(library, model), _Slot(params.data_ptr(), params.stride(0))
+    masked = sum(op.size for op in program.operations if op.kind == LayerKind.DROPOUT)
+    ones = rows.new_ones(masked)
+    out = rows.new_empty((len(params), len(rows), program.operations[-1].size))
+    places = ones.data_ptr(), out.data_ptr()
+    library.predict(model, work.layers, theta, *out.shape[:2], *places)
+    return out
+
+
+class _Workspace(NamedTuple):
+    """One thread's ``Work`` struct, and the memory that it points to."""
+
+    layers: "ctypes.Array[ctypes.c_char]"
+    memory: NDArray[np.uint8]
+
+
+def _workspace(library: ctypes.CDLL, model: _Model) -> _Workspace:
+    layers = ctypes.create_string_buffer(library.room(model))
+    memory = np.zeros(library.arrange(model, layers, None), np.uint8)
+    library.arrange(model, layers, memory.ctypes.data)
+    return _Workspace(layers, memory)
+
+
 def _build_model_struct(program: LayerProgram, item_size: int) -> _Model:
     operations = [_Operation(*astuple(op)) for op in program.operations]
     table = (_Operation * len(operations))(*operations)
@@ -263,5 +292,7 @@ def _load_typed_library(dtype: torch.dtype) -> ctypes.CDLL:
     found.room.argtypes, found.room.restype = (model,), _Number
     found.arrange.argtypes, found.arrange.restype = (model, _Place, _Place), _Number
     found.train.argtypes = (model, _Place, *others, *[_Number] * 3)
-    found.train.restype = None
+    theta = ctypes.POINTER(_Slot)
+    found.predict.argtypes = (model, _Place, theta, _Number, _Number, _Place, _Place)
+    found.train.restype = found.predict.restype = None
     return found

@@ -43,6 +43,7 @@ _STEPS = 64  # over all peers, if each is a torch call; four times as many in Nu
 _LARGEST = 2**19  # parameters; BLAS is faster once they exceed the cache
 _VECTOR = 8  # SIMD width; each leftover element takes 16 times as long
 _OF_A_CALL = 150_000  # scalar products that cost as much as a small torch step
+_PRODUCTS_TO_PREDICT = 100_000  # per sample; below, PyTorch takes microseconds
 _TOGETHER, _TOGETHER_BYTES = 8, 2**21  # vmap: minimum peers; maximum bytes per peer
 
 
@@ -172,6 +173,21 @@ def require_compiled_program(model: FlatModel, inputs: Tensor) -> LayerProgram:
             f"{validate.strip_control_chars(program)}, got 'compiled'; use auto"
         )
     return program
+
+
+def program_for_inference(
+    model: FlatModel, shape: tuple[int, ...], dtype: torch.dtype
+) -> LayerProgram | None:
+    """Return the compiled kernel's program if it predicts faster than PyTorch."""
+    if type(model) is not FlatModel or model.only_float32 or model.size > _LARGEST:
+        return None
+    config = SimulationConfig(dtype="float64" if dtype == torch.float64 else "float32")
+    program = trace_training_step(model, shape)
+    if isinstance(program, str) or dtype != config.torch_dtype:
+        return None
+    large = program.products >= _PRODUCTS_TO_PREDICT
+    fast = large and _fills_simd_vectors(program, config, 0)
+    return program if fast and _has_avx_c_library(config) else None
 
 
 def _find_faster_kernel(

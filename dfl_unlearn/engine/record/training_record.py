@@ -1,6 +1,6 @@
 """The training record: states, learning rates, gradient norms and dynamics."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -52,6 +52,35 @@ class Dynamics:
     uncovered: str = ""
 
 
+class DeferredResidual(Mapping[int, float]):
+    """The training residual of one round, computed when it is first read."""
+
+    def __init__(self, done: int, measure: Callable[[], float]) -> None:
+        """Keep the function that measures the residual after ``done`` rounds."""
+        self._done, self._measure = done, measure
+        self._value: float | None = None
+
+    def __getitem__(self, done: int) -> float:
+        """Return the residual."""
+        if done not in self:
+            raise KeyError(done)
+        if self._value is None:
+            self._value = self._measure()
+        return self._value
+
+    def __contains__(self, done: object) -> bool:
+        """Return whether this is the round, without measuring."""
+        return done == self._done
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield the round."""
+        yield self._done
+
+    def __len__(self) -> int:
+        """Return 1."""
+        return 1
+
+
 @dataclass(frozen=True, kw_only=True)
 class TrainingRecord:
     """Everything recorded during one training run.
@@ -67,7 +96,7 @@ class TrainingRecord:
         training_residual: Round number -> gradient norm of the global objective at the
             mean of all models after that many rounds. It is measured at the end of
             training, before any request, by two all-reduces, so every peer knows that
-            mean model from then on.
+            mean model from then on. For a nonconvex model it is computed on demand.
     """
 
     plan: RecordPlan

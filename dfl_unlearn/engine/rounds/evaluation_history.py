@@ -2,8 +2,8 @@
 
 import hashlib
 import platform
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields
 from typing import Any
 
 import networkx as nx
@@ -25,7 +25,8 @@ from dfl_unlearn.engine.device import deterministic_device, device_name, device_
 from dfl_unlearn.engine.kernels.compiler import IN_C, compiler_version
 from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.rounds.local_training import peers_per_chunk
-from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores
+from dfl_unlearn.engine.scoring.curve_samples import CURVE
+from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores, remember_accuracy
 from dfl_unlearn.engine.scoring.sampled_estimate import (
     ESTIMATED,
     estimated_consensus_distance,
@@ -49,9 +50,9 @@ class History:
         rounds: Rounds completed, shape ``(E,)``.
         loss: Batch loss of every peer's last round, shape ``(E, N)``.
         accuracy: Test accuracy of every peer (a fraction; the negative mean squared
-            error for regression), shape ``(E, N)``. In large networks it is estimated
-            from a subset of the test set, whose size ``print(run)`` shows; see
-            ``SimulationConfig.evaluate_rows``.
+            error for regression), shape ``(E, N)``. By default, all rounds but the
+            last use the subset ``TrainedRun.curve_test_set``; in large networks the
+            last uses a subset too. See ``SimulationConfig.evaluate_rows``.
         consensus: Mean squared distance to the average, shape ``(E,)``.
         seconds: Elapsed training time, shape ``(E,)``; not part of the digest.
         simulated_seconds: Simulated time at which the last peer finished (see
@@ -69,6 +70,41 @@ class History:
     def __repr__(self) -> str:
         """Return the first and last metrics, averaged over peers, in one line."""
         return format_history(self)
+
+    @property
+    def final(self) -> "History":
+        """The last evaluation alone."""
+        return rows_to_history(history_to_rows(self)[-1:])
+
+
+class DeferredHistory(History):
+    """A history of which only the last round was evaluated.
+
+    Reading any of its arrays repeats the training once, to evaluate the other rounds.
+    """
+
+    def __init__(self, final: History, repeat: Callable[[], History]) -> None:
+        """Keep the last evaluation, and the function that computes all of them."""
+        vars(self).update(_final=final, _repeat=repeat)
+
+    def __getattribute__(self, name: str) -> Any:
+        """Compute the arrays when the first of them is read."""
+        if name in _ARRAYS and name not in vars(self):
+            vars(self).update(vars(vars(self)["_repeat"]()))
+        return super().__getattribute__(name)
+
+    def __repr__(self) -> str:
+        """Describe the last round, without computing the others."""
+        return f"{format_history(self.final)[:-1]}; earlier rounds on demand)"
+
+    @property
+    def final(self) -> History:
+        """The last evaluation alone; free of cost."""
+        final: History = vars(self)["_final"]
+        return final
+
+
+_ARRAYS = frozenset(each.name for each in fields(History))
 
 
 def peer_scores(
@@ -94,16 +130,18 @@ def scores_and_consensus_distance(
 ) -> tuple[NDArray[np.float64], float]:
     """Return a state's scores and consensus distance, estimated if so recorded."""
     model, data, device = setup.model, setup.data, device_of(setup.config)
-    rows = arithmetic.get(ESTIMATED)
     with deterministic_device(device):
         there = state.params.to(device)
-        scores = (
-            estimated_scores(model, there, data, rng=setup.rng, rows=rows, left=left)
-            if rows
-            else peer_scores(model, there, data, rows=setup.config.evaluate_rows)
-        )
-    if rows:
-        return scores, estimated_consensus_distance(state, left)
+        if few := arithmetic.get(ESTIMATED):
+            scores = estimated_scores(
+                model, there, data, rng=setup.rng, rows=few, left=left
+            )
+            return scores, estimated_consensus_distance(state, left)
+        last = state.round == setup.config.rounds
+        rows = (None if last else arithmetic.get(CURVE)) or setup.config.evaluate_rows
+        test = subsample_test_set(data.test, data.n, rows)
+        score = remember_accuracy if last else mean_scores
+        scores = score(model, there, test, data.num_classes)
     return scores, state.consensus_distance(left)
 
 
@@ -194,11 +232,9 @@ def describe_numerics(model: FlatModel, config: SimulationConfig) -> dict[str, A
 
 def recorded_numerics(arithmetic: Mapping[str, Any]) -> dict[str, Any]:
     """Return the recorded numerical choices that a resumed run must keep."""
-    rows = arithmetic.get(ESTIMATED)
-    if rows is not None:
-        validate.integer(scores_estimated_from_rows=rows, at_least=1)
-    kept = {key: arithmetic[key] for key in ("kernel", "chunk_peers")}
-    return kept | {ESTIMATED: rows}
+    scoring = {key: arithmetic.get(key) for key in (ESTIMATED, CURVE)}
+    validate.integer(at_least=1, **{k: v for k, v in scoring.items() if v is not None})
+    return {key: arithmetic[key] for key in ("kernel", "chunk_peers")} | scoring
 
 
 def run_digest(
@@ -212,8 +248,10 @@ def run_digest(
     """Return the hex SHA-256 of all that a repeated run must reproduce; no timings.
 
     ``params`` are the final parameters, shape ``(N, P)``. ``ledger`` is the ledger's
-    head, a hash of all its entries; an empty ledger contributes nothing.
+    head, a hash of all its entries; an empty ledger contributes nothing. A curve on a
+    subset of the test set is left out, because retraining skips it.
     """
+    history = history.final if CURVE in arithmetic else history
     digest = hashlib.sha256()
     digest.update(raw_bytes(params))
     for values in (history.rounds, history.loss, history.accuracy, history.consensus):

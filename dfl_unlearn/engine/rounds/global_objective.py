@@ -1,10 +1,17 @@
 """The global objective that the peers minimize jointly."""
 
+from collections.abc import Mapping
+from functools import partial
+
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.record.training_record import DeferredResidual
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
+from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 
@@ -22,6 +29,27 @@ def network_objective(model: FlatModel, data: PeerData, weighting: str) -> Objec
         labels=data.store.labels,
         weights=objective_sample_weights(data, weighting),
     )
+
+
+def training_residual(
+    model: FlatModel, data: PeerData, weighting: str, state: PeerState
+) -> Mapping[int, float]:
+    """Return the state's round -> gradient norm of F at the mean of its models.
+
+    Certificates use it only for convex models. For the others it is computed when it is
+    read, since a float64 pass over all samples can take longer than their training.
+    """
+    measure = partial(_gradient_norm, model, data, weighting, state.mean())
+    if model.convex:
+        return {state.round: measure()}
+    return DeferredResidual(state.round, measure)
+
+
+def _gradient_norm(
+    model: FlatModel, data: PeerData, weighting: str, theta: Tensor
+) -> float:
+    with phase("measuring the training residual"):
+        return float(network_objective(model, data, weighting).gradient(theta).norm())
 
 
 def objective_sample_weights(data: PeerData, weighting: str) -> NDArray[np.float64]:

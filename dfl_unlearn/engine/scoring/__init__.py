@@ -1,1 +1,1 @@
-"""Test scores of all peers at once: exact, or estimated in large networks."""
+"""Predictions and test scores of all peers at once."""

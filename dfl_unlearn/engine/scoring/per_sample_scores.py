@@ -1,6 +1,9 @@
 """Per-sample scores of many models on the same samples, in blocks of peers."""
 
-from functools import cached_property
+from collections.abc import Iterator
+from functools import cached_property, partial
+from hashlib import sha256
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -8,15 +11,26 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import vmap
 
-from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.arrays import as_float_inputs, raw_bytes
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
+from dfl_unlearn.engine.scoring.inference import (
+    BLOCK_FLOATS,
+    BLOCK_ROWS,
+    Predictor,
+    predicted_classes,
+    row_blocks,
+)
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.sequential.parameter_layout import LinearLayer
 
-SCORE_BYTES = 2**23  # logits held at once while scoring
 DEVICE_BYTES = 2**30  # on a GPU: a layer's inputs and outputs
-_TELLING = 32  # parameters used to group models before a full comparison
+
+_MOST_REMEMBERED = 16
+_REMEMBERED: WeakKeyDictionary[FlatModel, dict[bytes, NDArray[np.float64]]] = (
+    WeakKeyDictionary()
+)
 
 
 class SampleScorer:
@@ -33,39 +47,41 @@ class SampleScorer:
         self._inputs = rows.inputs.to(like.device)
         self._labels = rows.labels.to(like.device)
         self._layer: LinearLayer | None = None
-        width = max(classes, 1) * like.element_size()
-        self.block = max(1, SCORE_BYTES // (len(rows) * width))
-        if like.device.type == "cpu" and classes > 0 and type(model) is FlatModel:
-            self._inputs = as_float_inputs(self._inputs, like.dtype)
-            stack = model.structure
-            if stack is None:
-                self.block = 1  # they are looped over anyway
-            elif len(stack.layers) == 1 and stack.loss == "cross-entropy":
-                self._layer = stack.layers[0] if model.one_output is None else None
+        self.block = peers_per_block(classes)
+        stack = model.structure if type(model) is FlatModel else None
+        softmax = stack and len(stack.layers) == 1 and stack.loss == "cross-entropy"
+        if stack and softmax and like.device.type == "cpu" and not model.one_output:
+            self._layer, self._dtype = stack.layers[0], like.dtype
 
     def __call__(self, params: Tensor) -> Tensor:
         """Return the scores of ``(n, P)`` models, shape ``(n, B)``, float64."""
-        if self._layer is not None:
-            return (self._predict_classes(self._layer, params) == self._labels).double()
-        out = _outputs_of_all_peers(self._model, params, self._inputs)
-        if self._classes > 0:
-            return (out.argmax(dim=2) == self._labels).double()
-        if self._model.reads_texts:
-            return -out.double()
-        return -(out.double() - self._labels).square()
+        return torch.cat(list(self.blocks(params)), dim=1)
 
-    def means(self, params: Tensor) -> NDArray[np.float64]:
-        """Return the mean score of each of ``(n, P)`` models, shape ``(n,)``."""
-        return self(params).mean(dim=1).cpu().numpy()
+    def blocks(self, params: Tensor) -> Iterator[Tensor]:
+        """Yield the scores of ``(n, P)`` models on consecutive blocks of samples."""
+        on_cpu = params.device.type == "cpu" or self._model.reads_texts
+        predict = (
+            Predictor(self._model, params)
+            if on_cpu
+            else partial(_outputs_on_gpu, self._model, params)
+        )
+        for rows in row_blocks(len(self._labels), len(params), self._classes):
+            out, labels = predict(self._inputs[rows]), self._labels[rows]
+            if self._classes > 0:
+                yield (predicted_classes(out) == labels).double()
+            elif self._model.reads_texts:
+                yield -out.double()
+            else:
+                yield -(out.double() - labels).square()
 
     def approximate_mean_scores(self, params: Tensor) -> NDArray[np.float64]:
-        """Like ``means``, but rounding may resolve a near tie differently.
+        """Return each model's mean score; rounding may resolve a near tie differently.
 
         Used for estimates. Logits are contiguous per class, so all passes vectorize.
         """
         layer, labels = self._layer, self._labels
         if layer is None:
-            return self.means(params)
+            return self(params).mean(dim=1).cpu().numpy()
         params, rows, classes = params.detach(), len(labels), layer.weight.shape[0]
         weights = layer.weight.view(params).flatten(0, 1).numpy()
         logits = (weights @ self._transposed_inputs).reshape(len(params), classes, rows)
@@ -79,69 +95,72 @@ class SampleScorer:
 
     @cached_property
     def _transposed_inputs(self) -> NDArray[np.floating]:
-        return self._inputs.reshape(len(self._inputs), -1).numpy().T.copy()
+        rows = self._inputs.reshape(len(self._inputs), -1)
+        return as_float_inputs(rows, self._dtype).numpy().T.copy()
 
-    def _predict_classes(self, layer: LinearLayer, params: Tensor) -> Tensor:
-        """Return the classes predicted by softmax regressions, shape ``(n, B)``.
 
-        The product is that of ``predict_all``, but the logits keep its layout:
-        transposing them for torch's argmax would cost half as much as the product.
-        """
-        rows, params = len(self._inputs), params.detach()
-        weights = layer.weight.view(params).flatten(0, 1).numpy()
-        logits = self._inputs.reshape(rows, -1).numpy() @ weights.T
-        if layer.bias is not None:
-            torch.from_numpy(logits).add_(layer.bias.view(params).flatten())
-        return torch.from_numpy(logits.reshape(rows, len(params), -1).argmax(axis=2).T)
+def peers_per_block(classes: int) -> int:
+    """Return how many peers are scored together on full blocks of samples."""
+    return max(1, BLOCK_FLOATS // (BLOCK_ROWS * max(classes, 1)))
 
 
 def mean_scores(
     model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
 ) -> NDArray[np.float64]:
     """Return each peer's mean score, shape ``(N,)``; NaN if there are no samples."""
-    scores = np.full(len(params), np.nan)
     if len(rows) == 0:
-        return scores
+        return np.full(len(params), np.nan)
     scoring = SampleScorer(model, rows, classes=classes, like=params)
-    if len(params) <= scoring.block:
-        return scoring.means(params)
-    # Reuse the scores of equal models, as after a server round. Only for entire blocks:
-    # a product of another shape may round differently, and scores are part of a run's
-    # digest.
-    same, seen = find_duplicate_models(params), dict[bytes, slice]()
-    for begin in range(0, len(params), scoring.block):
-        block = slice(begin, begin + scoring.block)
-        first = seen.setdefault(same[block].tobytes(), block)
-        new = first is block
-        scores[block] = scoring.means(params[block]) if new else scores[first]
+    sums = []
+    with phase("evaluating", len(params) * len(rows), unit="predictions") as progress:
+        for some in params.split(scoring.block):
+            sums.append(torch.zeros(len(some), dtype=torch.float64, device=some.device))
+            for scores in scoring.blocks(some):
+                sums[-1] += scores.sum(dim=1)
+                progress.advance(scores.numel())
+    return torch.cat(sums).cpu().numpy() / len(rows)
+
+
+def remember_accuracy(
+    model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
+) -> NDArray[np.float64]:
+    """Return ``mean_scores``, and keep accuracies for ``remembered_accuracy``."""
+    scores = mean_scores(model, params, rows, classes)
+    if key := _content_key(params, rows, classes):
+        known = _REMEMBERED.setdefault(model, {})
+        known[key] = scores.copy()
+        if len(known) > _MOST_REMEMBERED:
+            del known[next(iter(known))]
     return scores
 
 
-def find_duplicate_models(params: Tensor) -> NDArray[np.int64]:
-    """Map each peer to an earlier one with an equal model, or to itself; ``(N,)``.
+def remembered_accuracy(
+    model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
+) -> NDArray[np.float64] | None:
+    """Return the accuracies that the end of training measured for these, or None."""
+    known = _REMEMBERED.get(model)
+    found = known.get(_content_key(params, rows, classes)) if known else None
+    return None if found is None else found.copy()
 
-    Each model is compared with the first one that agrees with it on a few coordinates.
-    On a GPU nothing is compared, since each comparison would block the host.
+
+def _content_key(params: Tensor, rows: TensorBatch, classes: int) -> bytes:
+    """Hash models and samples; empty unless all peers form one block on the CPU.
+
+    Only then are the products those of an ``EvaluationView``, so that reusing their
+    result changes no bit. One block of samples is not worth remembering.
     """
-    peers = np.arange(len(params))
-    if params.device.type != "cpu":
-        return peers
-    rows = params.detach().numpy()
-    places = np.linspace(0, rows.shape[1] - 1, _TELLING).astype(np.int64)
-    few = np.ascontiguousarray(rows[:, places])
-    keys = few.view(f"V{_TELLING * few.itemsize}").ravel()
-    _, firsts, group = np.unique(keys, return_index=True, return_inverse=True)
-    same: NDArray[np.int64] = firsts[group]
-    for peer in peers[same != peers]:
-        if not np.array_equal(rows[peer], rows[same[peer]]):
-            same[peer] = peer
-    return same
+    together = params.device.type == "cpu" and len(params) <= peers_per_block(classes)
+    if not (classes and together and len(rows) > BLOCK_ROWS):
+        return b""
+    digest = sha256(str(torch.get_num_threads()).encode())
+    for tensor in (params, rows.inputs, rows.labels):
+        digest.update(f"{tensor.dtype}{tuple(tensor.shape)}".encode())
+        digest.update(raw_bytes(tensor))
+    return digest.digest()
 
 
-def _outputs_of_all_peers(model: FlatModel, params: Tensor, inputs: Tensor) -> Tensor:
-    """Return the result of ``predict_all``; on a GPU all peers form one batch."""
-    if params.device.type == "cpu" or model.reads_texts:
-        return model.predict_all(params, inputs)
+def _outputs_on_gpu(model: FlatModel, params: Tensor, inputs: Tensor) -> Tensor:
+    """Return the result of ``predict_all``, with all peers in one batch."""
     rows = inputs.split(model.rows_at_a_time)
     one = activation_bytes_per_sample(model, inputs[:1].cpu(), params.dtype)
     peers = max(1, DEVICE_BYTES // (2 * one * len(rows[0])))

@@ -29,10 +29,9 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.data.subsampled_test_set import MOST, subsample_test_set
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.scoring.per_sample_scores import (
-    SampleScorer,
-    find_duplicate_models,
-)
+from dfl_unlearn.engine.scoring.curve_samples import CURVE, curve_subset_size
+from dfl_unlearn.engine.scoring.inference import find_duplicate_models
+from dfl_unlearn.engine.scoring.per_sample_scores import SampleScorer
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -51,7 +50,10 @@ def scoring_numerics_entries(
 ) -> dict[str, int]:
     """Return the scoring entries of a new run's arithmetic; empty if exact."""
     large = data.n > COUNTED_PEERS and data.n * len(data.test) > MOST
-    return {ESTIMATED: ROWS} if large and config.evaluate_rows is None else {}
+    if large and config.evaluate_rows is None:
+        return {ESTIMATED: ROWS}
+    size = curve_subset_size(data, config)
+    return {} if size is None else {CURVE: size}
 
 
 def estimated_scores(

@@ -5,6 +5,7 @@ import numpy as np
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.curve_samples import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED, POOL
 
 POINTS = 0.015
@@ -13,10 +14,12 @@ SHARE = 0.1
 """Smallest relevant relative decrease of an error or a loss."""
 
 
-def is_score_clearly_better(run: TrainedRun, score: float, than: float) -> bool:
-    """Return whether one test score of the history is well above another."""
+def is_score_clearly_better(
+    run: TrainedRun, score: float, than: float, *, rows: int | None = None
+) -> bool:
+    """Return whether one score on ``rows`` test samples is well above another."""
     if run.score == "accuracy":
-        return score - than > max(POINTS, 2.5 / max(len(run.data.test), 1))
+        return score - than > max(POINTS, 2.5 / max(rows or len(run.data.test), 1))
     return score - than > SHARE * abs(than)
 
 
@@ -30,11 +33,18 @@ def convergence_warning(run: TrainedRun) -> str:
     # A learning rate drop lifts the score at once; what matters is a further rise.
     fell = max((t for t, _ in run.config.local.lr_steps if t < end), default=0)
     earlier = np.flatnonzero(history.rounds <= max(0.75 * end, (fell + end) / 2))
-    if len(earlier) and is_score_clearly_better(run, scores[-1], scores[earlier[-1]]):
+    last, subset = scores[-1], run.info.get("arithmetic", {}).get(CURVE)
+    if subset and len(earlier):  # compare on the same samples
+        with limited_threads(run.config.threads):
+            found = peer_scores(run.model, run.state.params, run.data, rows=subset)
+        last = found[run.topology.members].mean()
+    if len(earlier) and is_score_clearly_better(
+        run, last, scores[earlier[-1]], rows=subset
+    ):
         return (
-            f"{what} went from {_format_score(run, scores[earlier[-1]])} to "
-            f"{_format_score(run, scores[-1])} after round "
-            f"{history.rounds[earlier[-1]]} of {end}"
+            f"{what}{f' on {subset:,} samples' if subset else ''} went from "
+            f"{_format_score(run, scores[earlier[-1]])} to {_format_score(run, last)} "
+            f"after round {history.rounds[earlier[-1]]} of {end}"
         )
     if run.config.local_layers or run.model.mix_block is not None:
         return ""  # these peers do not converge to the mean of the parameters

@@ -38,7 +38,7 @@ from dfl_unlearn.engine.rounds.evaluation_history import (
     scores_and_consensus_distance,
     versions,
 )
-from dfl_unlearn.engine.rounds.global_objective import network_objective
+from dfl_unlearn.engine.rounds.global_objective import training_residual
 from dfl_unlearn.engine.rounds.gpu_backend import GpuBackend
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.least_squares_backend import (
@@ -48,6 +48,7 @@ from dfl_unlearn.engine.rounds.least_squares_backend import (
 )
 from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.run import TrainedRun, continuation_config
+from dfl_unlearn.engine.scoring.curve_samples import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import scoring_numerics_entries
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.training.checkpointer import Checkpointer, NullCheckpointer
@@ -113,11 +114,14 @@ def train(
     keeps_record: bool = True,
     requests: Sequence[str] = (),
     ahead: int = 0,
+    curve: bool = True,
 ) -> TrainedRun:
     """Train to the last round and return the run, in memory.
 
     ``rng`` defaults to that of the plan's seed. ``ledger`` must already hold the
     privacy cost of all rounds; None creates one. ``start`` is a snapshot to resume.
+    Without ``curve``, a run whose curve is not part of its digest evaluates only the
+    last round.
     """
     began = time.perf_counter() - (0.0 if start is None else start.seconds)
     topology, data, model, config = plan.topology, plan.data, plan.model, plan.config
@@ -157,6 +161,25 @@ def train(
             recorder = Recorder(setup, initial, start.recorded if start else None)
             backend.start(setup, first, recorder)
 
+            def measure(state: PeerState) -> tuple[NDArray[np.float64], float]:
+                with untimed():
+                    scores, consensus = scores_and_consensus_distance(
+                        setup, state, arithmetic=used, left=topology.left
+                    )
+                return _mean_impute_departed_peers(scores, topology), consensus
+
+            # In an extended run, the former last round becomes a point of the curve,
+            # unless a forget request may have changed its state.
+            extended = rows and rows[-1][0] == first.round < config.rounds
+            if CURVE in used and extended and not requests:
+                rows[-1] = (*rows[-1][:2], measure(first)[0], *rows[-1][3:])
+                checkpointer.on_evaluate(rows[-1])
+            due = (
+                config
+                if curve or CURVE not in used
+                else replace(config, evaluate_every=0, patience=None)
+            )
+
             def snapshot() -> TrainingSnapshot:
                 return TrainingSnapshot(
                     state=backend.gather(),
@@ -173,24 +196,11 @@ def train(
                         info = replace(info, simulated_seconds=clock.after(t))
                     seen.add(info.round, info.faults)
                     watch.update(info.round, info.loss)
-                    if is_evaluation_due(t + 1, config):
-                        with untimed():
-                            scores, consensus = scores_and_consensus_distance(
-                                setup,
-                                peek_state(backend),
-                                arithmetic=used,
-                                left=topology.left,
-                            )
-                        rows.append(
-                            (
-                                t + 1,
-                                _mean_impute_departed_peers(info.loss, topology),
-                                _mean_impute_departed_peers(scores, topology),
-                                consensus,
-                                time.perf_counter() - began,
-                                info.simulated_seconds,
-                            )
-                        )
+                    if is_evaluation_due(t + 1, due):
+                        loss = _mean_impute_departed_peers(info.loss, topology)
+                        scored = measure(peek_state(backend))
+                        times = time.perf_counter() - began, info.simulated_seconds
+                        rows.append((t + 1, loss, *scored, *times))
                         checkpointer.on_evaluate(rows[-1])
                         notify_callbacks(hooks, "on_evaluate", rows_to_history(rows))
                     notify_callbacks(hooks, "on_round", info)
@@ -202,9 +212,8 @@ def train(
             done_by = backend.report()
             record = backend.stop() if keeps_record else None
             if record is not None and "training_residual" in config.record.parts:
-                objective = network_objective(model, data, config.peer_weighting)
-                residual = float(objective.gradient(state.mean()).norm())
-                record = replace(record, training_residual={state.round: residual})
+                residual = training_residual(model, data, config.peer_weighting, state)
+                record = replace(record, training_residual=residual)
     finally:
         backend.close()
         if progress is not None:

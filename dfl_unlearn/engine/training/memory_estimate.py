@@ -27,7 +27,8 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.local_training import blocks_per_unit, peers_per_chunk
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.per_sample_scores import SCORE_BYTES
+from dfl_unlearn.engine.scoring.inference import BLOCK_ROWS
+from dfl_unlearn.engine.scoring.per_sample_scores import peers_per_block
 from dfl_unlearn.engine.trainers.interface import optional_method, scalar_slots
 from dfl_unlearn.engine.training.gpu_memory_estimate import (
     gpu_memory_breakdown,
@@ -423,14 +424,11 @@ def _chunk_bytes(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
 def _scoring_bytes(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
     """Return the bytes needed to compute the test accuracy of all peers."""
     rows = num_test_samples_used(len(data.test), data.n, config.evaluate_rows)
-    width = int(np.prod(data.test.inputs.shape[1:]))
-    logits = min(
-        max(SCORE_BYTES, rows * max(data.num_classes, 1) * config.item_size),
-        data.n * rows * max(data.num_classes, 1) * config.item_size,
-    )
-    peers = logits // max(rows * max(data.num_classes, 1) * config.item_size, 1)
+    rows, width = min(rows, BLOCK_ROWS), int(np.prod(data.test.inputs.shape[1:]))
+    peers = min(data.n, peers_per_block(data.num_classes))
+    logits = peers * rows * max(data.num_classes, 1)
     weights = peers * model.size if model.structure else 0  # concatenated
-    return (2 * rows * width + weights) * config.item_size + 3 * logits
+    return (2 * rows * width + weights + 3 * logits) * config.item_size
 
 
 def worker_baseline_memory(data: PeerData) -> int:

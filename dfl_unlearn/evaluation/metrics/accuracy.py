@@ -8,6 +8,8 @@ resembles others stays predictable after perfect unlearning.
 import torch
 from torch import Tensor
 
+from dfl_unlearn.engine.scoring.inference import predicted_classes
+from dfl_unlearn.engine.scoring.per_sample_scores import remembered_accuracy
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.metrics import SetName, measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
@@ -110,7 +112,7 @@ def _class_subset_accuracy(
 
     def right(logits: Tensor, labels: Tensor) -> Tensor:
         chosen = torch.isin(labels, gone) == forgotten
-        return (logits.argmax(-1) == labels) & chosen
+        return (predicted_classes(logits) == labels) & chosen
 
     share = len(view.test_rows(forgotten=forgotten)) / len(view.rows("test"))
     return view.average("test", right) / share
@@ -118,11 +120,17 @@ def _class_subset_accuracy(
 
 def _accuracy(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
     view.check_task(metric, classes=True)
-    return view.cache.get(
-        ("accuracy", view.world, rows),
-        lambda: view.average(rows, lambda logits, labels: logits.argmax(-1) == labels),
-        common=view.world != "after",
-    ).clone()
+
+    def measure() -> Tensor:
+        if rows == "test":
+            models = view.model, view.state.params
+            known = remembered_accuracy(*models, view.rows(rows), view.data.num_classes)
+            if known is not None:
+                return torch.from_numpy(known)
+        return view.average(rows, lambda out, labels: predicted_classes(out) == labels)
+
+    key = ("accuracy", view.cached_as, rows)
+    return view.cache.get(key, measure, common=view.cached_as != "after").clone()
 
 
 def _loss(view: EvaluationView, rows: SetName, metric: str) -> Tensor:

@@ -4,6 +4,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.scoring.inference import predicted_classes
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.nonmembers import subsample_evenly
@@ -38,8 +39,10 @@ def attack_success(view: EvaluationView) -> Tensor:
     tried = subsample_evenly(TensorBatch(tests.inputs[index], tests.labels[index]))
     if ready is None:
         tried = TensorBatch(backdoor.trigger.apply(tried.inputs), tried.labels)
-    shares = [
-        float((view.logits(tried, peer).argmax(-1) == backdoor.target).mean())
-        for peer in range(view.n)
-    ]
-    return torch.tensor(shares, dtype=torch.float64)
+
+    def share() -> Tensor:
+        found = [predicted_classes(logits) for _, logits in view.predictions(tried)]
+        return (torch.cat(found, dim=1) == backdoor.target).double().mean(dim=1)
+
+    key = ("attack success", view.cached_as)
+    return view.cache.get(key, share, common=view.cached_as == "reference").clone()

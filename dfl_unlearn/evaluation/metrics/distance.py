@@ -12,6 +12,7 @@ from itertools import count
 import torch
 from torch import Tensor
 
+from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.evaluation.attack_formulas import jensen_shannon, softmax
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
@@ -125,8 +126,9 @@ def zrf(view: EvaluationView) -> Tensor:
     )
     fresh = drawn.to(view.state.params)[None]
     total = torch.zeros(view.n, dtype=torch.float64)
-    for batch, (ours,) in view.blocks("forget"):
-        chance = view.model.predict_all(fresh, batch.inputs).expand_as(ours)
+    for k, (batch, (ours,)) in enumerate(view.blocks("forget")):
+        predict = partial(Predictor(view.model, fresh), batch.inputs)
+        chance = view.cache.get(("chance", k), predict, common=True).expand_as(ours)
         total += _jensen_shannon(chance, ours, batch.labels).sum(1)
     return 1 - total / len(view.rows("forget"))
 

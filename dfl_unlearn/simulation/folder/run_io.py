@@ -35,6 +35,7 @@ from dfl_unlearn.engine.personal_state import (
 from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.rounds.evaluation_history import versions
+from dfl_unlearn.engine.rounds.global_objective import training_residual
 from dfl_unlearn.engine.run import CarriedOut, TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
@@ -292,13 +293,21 @@ def _read_finished_run(
     validate.of_type(dict, info=manifest["info"])
     validate.of_type(list, forgotten=manifest["forgotten"])
     config = config_from_dict(manifest["training"])
+    record = read_training_record(folder, manifest["record"])
+    if (
+        record is not None
+        and "training_residual" in record.plan.parts
+        and not (record.training_residual or model.convex or manifest["forgotten"])
+    ):
+        residual = training_residual(model, data, config.peer_weighting, state)
+        record = replace(record, training_residual=residual)
     return TrainedRun(
         topology=read_topology(folder, manifest),
         data=data,
         model=model,
         config=config,
         state=state,
-        record=read_training_record(folder, manifest["record"]),
+        record=record,
         history=read_round_metrics(folder, config),
         ledger=read_ledger(folder, manifest, config),
         rng=RngTree(config.seed),

@@ -16,7 +16,11 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.settings_serialization import stored_fields
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
+from dfl_unlearn.engine.record.training_record import (
+    DeferredResidual,
+    Dynamics,
+    TrainingRecord,
+)
 from dfl_unlearn.engine.rounds.evaluation_history import (
     History,
     history_to_rows,
@@ -106,15 +110,14 @@ def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
 
 def training_record_entry(record: TrainingRecord) -> dict[str, Any]:
     """Return the manifest entry of a training record."""
-    dynamics = stored_fields(record.dynamics)
+    dynamics, residual = stored_fields(record.dynamics), record.training_residual
+    measured = {} if isinstance(residual, DeferredResidual) else residual
     return {
         "parts": sorted(record.plan.parts),
         "every": record.plan.every,
         "memory_budget": record.plan.memory_budget,
         "checkpoints": sorted(record.checkpoints),
-        "training_residual": {
-            str(t): value for t, value in record.training_residual.items()
-        },
+        "training_residual": {str(t): value for t, value in measured.items()},
         "common_initial": record.initial is not None and record.initial.stride(0) == 0,
         "dynamics": {
             **dynamics,

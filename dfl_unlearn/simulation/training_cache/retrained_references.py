@@ -27,6 +27,7 @@ from dfl_unlearn.engine.rounds.evaluation_history import (
     rows_to_history,
 )
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.curve_samples import CURVE
 from dfl_unlearn.engine.training.protocol_timer import (
     add_cached_work_seconds,
     read_work_clock,
@@ -36,7 +37,7 @@ from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.simulator import retrain
+from dfl_unlearn.simulation.simulator import retrain, with_deferred_curve
 from dfl_unlearn.simulation.training_cache.reuse_training import (
     matches_training_digest,
     training_only_privacy_ledger,
@@ -83,7 +84,9 @@ def retrain_cached(
     """
     key = None if seed_offset else _retraining_key(run, data)
     if key is None or run.folder is None:
-        return retrain(run, data, seed_offset=seed_offset, execution=execution)
+        return retrain(
+            run, data, seed_offset=seed_offset, execution=execution, curve=False
+        )
     with untimed():
         found = _find_reference(run.folder, key, run, data)
     if found is None:
@@ -149,7 +152,8 @@ def write_reference(
     tensors = {"params": state.params}
     entry = {"format": 1, "digest": reference.digest, "round": state.round}
     if key is not None and reference.history is not None:
-        rows = tuple(history_to_rows(reference.history))
+        history, skipped = reference.history, CURVE in info["arithmetic"]
+        rows = tuple(history_to_rows(history.final if skipped else history))
         arrays = TrainingSnapshot(state=state, recorded=None, rows=rows).arrays()
         entry |= {"format": FORMAT, "seconds": arrays.pop(_SECONDS).tolist()}
         tensors = {name: torch.as_tensor(array) for name, array in arrays.items()}
@@ -180,7 +184,7 @@ def _retrain_timed(
     key: str, run: TrainedRun, data: PeerData, execution: ExecutionConfig | None
 ) -> TrainedRun:
     began = read_work_clock()
-    reference = retrain(run, data, execution=execution)
+    reference = retrain(run, data, execution=execution, curve=False)
     seconds = read_work_clock() - began
     return replace(reference, info={**reference.info, "seconds": seconds, _KEY: key})
 
@@ -227,4 +231,5 @@ def _read_reference(
         digest=known["digest"],
         info={**known["info"], "seconds": float(known["info"]["seconds"]), _KEY: key},
     )
-    return reference if matches_training_digest(reference, known["digest"]) else None
+    intact = matches_training_digest(reference, known["digest"])
+    return with_deferred_curve(reference) if intact else None

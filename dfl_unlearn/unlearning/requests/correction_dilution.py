@@ -23,6 +23,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import UnsupportedRequestError
@@ -124,7 +125,7 @@ def right_share(
     model: FlatModel, params: Tensor, batch: TensorBatch
 ) -> NDArray[np.float64]:
     """Return the accuracy of every peer's model on a batch, shape ``(N,)``."""
-    logits = model.predict_all(params, batch.inputs)
+    logits = Predictor(model, params)(batch.inputs)
     guess = logits > 0 if logits.ndim == 2 else logits.argmax(-1)
     share: NDArray[np.float64] = (guess == batch.labels).double().mean(1).numpy()
     return share

@@ -21,13 +21,13 @@ from dfl_unlearn.engine.messages.faulty_transport import (
     PeerLeftError,
 )
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.rounds.global_objective import training_residual
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
     RefusedError,
     UnknownPeerError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import format_peers
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
@@ -132,9 +132,8 @@ def restrict_to_final_members(run: TrainedRun) -> TrainedRun:
     present = without_departed_peer_data(run, left)
     if present is run or record is None or not record.training_residual:
         return present
-    objective = network_objective(present)
-    residual = float(objective.gradient(present.state.mean()).norm())
-    written = {run.state.round: residual}
+    weighting = run.config.peer_weighting
+    written = training_residual(run.model, present.data, weighting, present.state)
     return replace(present, record=replace(record, training_residual=written))
 
 

@@ -1,4 +1,4 @@
-/* Local steps of peers, for a model given as a list of layers.
+/* Local steps and predictions of peers, for a model given as a list of layers.
 
 compiler.py builds this file with REAL as float or double. Images are channels-last. A
 delta is the gradient of the loss with respect to a layer's output.
@@ -187,8 +187,6 @@ static void all_forth(Work *w, int64_t first, int64_t count)
         else
             for (int64_t b = first; b < first + count; b++)
                 forth(l, w->theta, b);
-        if (l->learns)
-            memset(l->delta[first], 0, count * l->size * sizeof(REAL));
     }
 }
 
@@ -286,6 +284,8 @@ APART double pass(const Model *m, Work *w, const int64_t *index, const double *w
     for (int64_t first = 0; first < rows; first += w->together) {
         const int64_t count = smaller(w->together, rows - first), end = first + count;
         all_forth(w, first, count);
+        LAYERS if (l->learns)
+            memset(l->delta[first], 0, count * l->size * sizeof(REAL));
         memcpy(last->delta[first], last->out[first], count * last->size * sizeof(REAL));
         for (int64_t b = first; b < end; b++)
             loss += weights[b] *
@@ -367,5 +367,31 @@ void train(const Model *m, Work *w, const Rule *rule, const Peers *peers,
                 peers->losses[i] = loss;
         }
         memcpy(row_of(peers->theta, i), w->theta, m->size * sizeof(REAL));
+    }
+}
+
+/* Write the outputs of each peer's model for the first `rows` samples to `out`, which
+   is (peers, rows, outputs). `ones` replaces the dropout masks. */
+void predict(const Model *m, Work *w, const Slot *theta, int64_t peers, int64_t rows,
+             REAL *ones, REAL *out)
+{
+    const int64_t size = w->last->size;
+    int64_t index[BLOCK];
+    for (int64_t i = 0; i < peers; i++) {
+        memcpy(w->theta, row_of(*theta, i), m->size * sizeof(REAL));
+        LAYERS if (convolves(l))
+            convolution_weights(l, w->theta);
+        for (int64_t from = 0; from < rows; from += BLOCK) {
+            const int64_t block = smaller(BLOCK, rows - from);
+            for (int64_t b = 0; b < block; b++)
+                index[b] = from + b;
+            read_rows(m, w, (Batch){.index = index, .masks = ones}, 0, block);
+            for (int64_t first = 0; first < block; first += w->together) {
+                const int64_t count = smaller(w->together, block - first);
+                all_forth(w, first, count);
+                memcpy(out, w->last->out[first], count * size * sizeof(REAL));
+                out += count * size;
+            }
+        }
     }
 }

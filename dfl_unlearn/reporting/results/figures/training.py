@@ -7,7 +7,7 @@ import numpy as np
 
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.rounds.evaluation_history import History
-from dfl_unlearn.engine.run import TrainedRun, describe_scored_test_samples
+from dfl_unlearn.engine.run import TrainedRun, describe_curve_test_samples
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.results.figures.series import (
     PeerRange,
@@ -61,7 +61,7 @@ def score_curves_on_test_set(view: ResultsView) -> ScoreCurves:
         worst=Series("worst peer", rounds, values.min(axis=1)),
         best=Series("best peer", rounds, values.max(axis=1)),
         final=_final_scores(view, history) if view.outcomes else (),
-        sampled=describe_scored_test_samples(view.run),
+        sampled=describe_curve_test_samples(view.run),
     )
 
 
@@ -150,7 +150,7 @@ def _final_scores(view: ResultsView, history: History) -> tuple[PeerRange, ...]:
             ranges.append(value_range_over_peers(view.labels[k], claim, values))
         if outcome.reference is not None and outcome.reference.history:
             name = f"retrained {view.asked[k]}".rstrip()
-            last = outcome.reference.history.accuracy[-1]
+            last = outcome.reference.history.final.accuracy[-1]
             retrained.setdefault(name, value_range_over_peers(name, "", last))
     if all(outcome.protocol_name != "retrain" for outcome in view.outcomes):
         ranges += retrained.values()

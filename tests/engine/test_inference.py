@@ -1,0 +1,192 @@
+"""Fast inference equals PyTorch's, and no model is evaluated twice on a set."""
+
+from collections import Counter
+
+import pytest
+import torch
+from torch import nn
+
+from dfl_unlearn import (
+    FlatModel,
+    ForgetRequest,
+    PeerData,
+    RngTree,
+    SimulationConfig,
+    compare,
+    evaluate,
+    simulate,
+    unlearn,
+    zoo,
+)
+from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.kernels import selection
+from dfl_unlearn.engine.scoring import inference, per_sample_scores
+from dfl_unlearn.engine.scoring.inference import Predictor
+
+SHAPE = (1, 16, 16)
+needs_compiler = pytest.mark.skipif(
+    not selection._has_avx_c_library(SimulationConfig()),
+    reason="needs a C compiler and AVX2",
+)
+
+
+class SoftmaxInEvaluation(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.body = nn.Sequential(
+            nn.Flatten(), nn.Linear(256, 512), nn.Dropout(0.5), nn.Linear(512, 3)
+        )
+
+    def forward(self, x):
+        return self.body(x) if self.training else self.body(x).softmax(1)
+
+
+MODELS = {
+    "cnn": lambda: zoo.build("small-cnn", input_shape=SHAPE, num_classes=10),
+    "regression": lambda: zoo.build("small-cnn", input_shape=SHAPE, num_classes=0),
+    "resnet": lambda: zoo.build("resnet8", input_shape=SHAPE, num_classes=3),
+    "dropout": lambda: FlatModel(SoftmaxInEvaluation().body, "cross-entropy"),
+    "one logit": lambda: FlatModel(
+        nn.Sequential(nn.Flatten(), nn.Linear(256, 512), nn.Tanh(), nn.Linear(512, 1)),
+        "binary-logistic",
+    ),
+}
+
+
+def images(count):
+    draws = torch.Generator().manual_seed(count)
+    return torch.randint(256, (count, *SHAPE), generator=draws, dtype=torch.uint8)
+
+
+def peers_of(model, seeds):
+    return torch.stack([model.init(RngTree(seed)) for seed in seeds])
+
+
+@needs_compiler
+@pytest.mark.parametrize("name", MODELS)
+def test_compiled_predictions_equal_pytorch_for_any_number_of_threads(name):
+    model, x = MODELS[name](), images(70)
+    params = peers_of(model, [0, 1, 0])
+    assert inference._compiled_program(model, params, x) is not None
+    predict = Predictor(model, params)
+    found = predict(x)
+    torch.testing.assert_close(found, model.predict_all(params, x))
+    with limited_threads(3):
+        assert torch.equal(predict(x), found)
+
+
+@needs_compiler
+def test_a_module_that_differs_in_evaluation_mode_is_run_by_pytorch():
+    model, x = FlatModel(SoftmaxInEvaluation(), "cross-entropy"), images(4)
+    params = peers_of(model, [0])
+    assert selection.program_for_inference(model, SHAPE, params.dtype) is not None
+    assert torch.equal(Predictor(model, params)(x), model.predict_all(params, x))
+
+
+def test_without_a_compiler_pytorch_predicts(monkeypatch):
+    monkeypatch.setattr(selection, "is_library_available", lambda dtype: False)
+    monkeypatch.setattr(inference, "compiled_outputs", None)
+    model, x = MODELS["cnn"](), images(300)
+    params = peers_of(model, [0, 1])
+    expected = torch.stack([model.predict(row, x) for row in params])
+    torch.testing.assert_close(Predictor(model, params)(x), expected)
+
+
+class Convolution(nn.Module):
+    """Records the size and layout of its batches."""
+
+    def __init__(self, flatten, seen):
+        super().__init__()
+        self.conv, self.out = nn.Conv2d(2, 128, 3, 1, 1), nn.Linear(128 * 256, 3)
+        self.flatten, self.note = flatten, lambda *facts: seen.append(facts)
+
+    def forward(self, x):
+        x = self.conv(x.repeat(1, 2, 1, 1)).relu()
+        self.note(len(x), x.is_contiguous(memory_format=torch.channels_last))
+        return self.out(getattr(x, self.flatten)(len(x), -1))
+
+
+@pytest.mark.parametrize(("flatten", "last"), [("reshape", True), ("view", False)])
+def test_pytorch_convolves_channels_last_in_batches_that_fit_the_cache(flatten, last):
+    seen = []
+    model, x = FlatModel(Convolution(flatten, seen), "cross-entropy"), images(70)
+    params = peers_of(model, [0])
+    found = model.predict_all(params, x)
+    assert seen[-2:] == [(64, last), (6, last)]
+    torch.testing.assert_close(found[0], model.predict(params[0], x))
+
+
+def test_models_that_differ_in_one_parameter_are_not_taken_for_equal():
+    params = torch.eye(200)[[*range(200), 0]]
+    assert inference.find_duplicate_models(params).tolist() == [*range(200), 0]
+
+
+@pytest.fixture
+def predicted(monkeypatch):
+    """How often each model has been run on each sample."""
+    counts, predict_all = Counter(), FlatModel.predict_all
+
+    def counted(model, params, inputs):
+        samples = inputs.flatten(1)[:, :2].tolist()
+        for row in params[:, -4:].tolist():
+            counts.update((*row, *sample) for sample in samples)
+        return predict_all(model, params, inputs)
+
+    monkeypatch.setattr(FlatModel, "predict_all", counted)
+    monkeypatch.setattr(FlatModel, "sample_losses", None)
+    return counts
+
+
+def blobs(test=1100):
+    draws = torch.Generator().manual_seed(0)
+
+    def rows(count):
+        labels = torch.arange(count) % 3
+        return torch.randn(count, 6, generator=draws) + labels[:, None], labels
+
+    return PeerData.from_tensors([rows(40) for _ in range(4)], test=rows(test))
+
+
+def test_equal_models_are_evaluated_once(predicted):
+    data = blobs(test=50)
+    model = zoo.build("mlp", input_shape=(6,), num_classes=3)
+    params = peers_of(model, [0, 0, 1, 0])
+    scores = per_sample_scores.mean_scores(model, params, data.test, 3)
+    assert sum(predicted.values()) == 2 * 50
+    right = model.predict_all(params, data.test.inputs).argmax(2) == data.test.labels
+    assert scores.tolist() == right.double().mean(1).tolist()
+    assert scores[0] != scores[2]
+
+
+def test_all_metrics_of_a_model_share_one_pass_over_each_set(predicted):
+    run = simulate("ring", blobs(), "mlp", rounds=2)
+    outcome = unlearn(run, ForgetRequest.whole_peer(1), "retrain")
+    predicted.clear()
+    attacks = ["mia-entropy", "mia-update", "mia-population-auc"]
+    table = evaluate(outcome, optional=attacks)
+    assert {"mia-loss-auc", *attacks} <= {row["metric"] for row in table.rows}
+    assert set(predicted.values()) == {1}
+
+
+def test_a_comparison_reuses_the_final_scores_of_training_without_changing_them(
+    predicted,
+):
+    config = SimulationConfig(rounds=2, evaluate_every=0)
+    run = simulate("ring", blobs(), "mlp", config)
+    result = compare(run, ForgetRequest.whole_peer(1), ["retrain"])
+    frame = result.to_frame()
+    mean = run.state.params.mean(dim=0)[-4:].tolist()  # for the convergence note
+    assert {n for key, n in predicted.items() if list(key[:4]) != mean} == {1}
+    per_sample_scores._REMEMBERED.clear()
+    table = evaluate(result["retrain"], "test-accuracy", "before")
+    assert table.rows[0]["value"] == frame.loc["before", "test-accuracy"]
+    assert max(predicted.values()) == 2
+
+
+def test_remembered_scores_are_not_used_for_another_test_set():
+    data = blobs()
+    run = simulate("ring", data, "logistic", rounds=20)
+    outcome = unlearn(run, ForgetRequest.whole_peer(1), "fine-tune")
+    data.test.labels.copy_((data.test.labels + 1) % 3)
+    value = evaluate(outcome, "test-accuracy", "before").rows[0]["value"]
+    assert value < 0.3 < 0.6 < run.history.accuracy[-1].mean()
