@@ -19,7 +19,7 @@ takes those of the other programs from there if the work is the same. gossipy is
 skipped if it is not installed.
 
 ``--measure evaluation`` prints the share of evaluation in ``simulate`` for each model
-of the zoo. ``--measure inference`` times ``predict_all`` against the torch module.
+of the zoo. ``--measure inference`` times ``Predictor`` against the torch module.
 """
 
 import argparse
@@ -58,7 +58,7 @@ from dfl_unlearn import (
     simulate,
     zoo,
 )
-from dfl_unlearn.data.subsampled_test_set import subsample_test_set
+from dfl_unlearn.engine.scoring.inference import Predictor, row_blocks
 from dfl_unlearn.engine.training.loop import initial_params
 from dfl_unlearn.rng import RngTree
 
@@ -137,8 +137,7 @@ def work_of(comparison: ProtocolComparison) -> Work:
     if (local.optimizer, local.epochs, local.clip_norm) != ("sgd", None, None):
         raise NotImplementedError(f"the other programs take only SGD steps: {local}")
     sets = {name: view.rows(name) for name in SETS}
-    last = subsample_test_set(run.data.test, run.data.n)
-    sets["curve"] = getattr(run, "curve_test_set", last)
+    sets["curve"] = run.curve_test_set
     return Work(
         first=initial_params(run.model, 0, config, run.rng).numpy(),
         rates=tuple(float(local.rate(t, config.rounds)) for t in range(config.rounds)),
@@ -340,9 +339,11 @@ def inference_times(job: Job, repeats: int) -> dict[tuple[str, int], float]:
     def in_batches(module: nn.Module, size: int) -> Tensor:
         return torch.cat([module(batch) for batch in floats.split(size)])
 
-    ways: dict[tuple[str, int], Callable[[], Tensor]] = {
-        (OURS, 0): lambda: model.predict_all(params[None], test.inputs)[0]
-    }
+    def as_in_evaluation() -> Tensor:
+        predict, blocks = Predictor(model, params[None]), row_blocks(len(test), 1, 10)
+        return torch.cat([predict(test.inputs[rows])[0] for rows in blocks])
+
+    ways: dict[tuple[str, int], Callable[[], Tensor]] = {(OURS, 0): as_in_evaluation}
     for name, layout in (
         ("torch", torch.contiguous_format),
         ("channels-last torch", torch.channels_last),
@@ -362,12 +363,12 @@ def inference_times(job: Job, repeats: int) -> dict[tuple[str, int], float]:
 
 
 def measure_inference(args: argparse.Namespace) -> None:
-    """Print the time of ``predict_all`` and of torch with its best batch size."""
+    """Print the time of ``Predictor`` and of torch with its best batch size."""
     for name in args.models:
         job = Job(name, args.peers or ZOO_PEERS, rows=args.rows)
         times = call_in_new_process(inference_times, job, args.repeats)
         ours = times.pop((OURS, 0))
-        print(f"{name}, predict_all: {ours:.1f} us per image")
+        print(f"{name}, this package: {ours:.1f} us per image")
         for way in dict.fromkeys(way for way, _ in times):
             best, size = min((t, size) for (w, size), t in times.items() if w == way)
             print(
