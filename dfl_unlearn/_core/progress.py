@@ -8,14 +8,15 @@ one long call is shown too. Nested phases share one line, outermost first.
 import atexit
 import html
 import os
+import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from itertools import pairwise
 from time import monotonic
-from typing import Any, TextIO
+from typing import Any, TextIO, TypeVar
 
 from dfl_unlearn._core import validate
 
@@ -26,7 +27,9 @@ SWITCH = "DFL_UNLEARN_PROGRESS"
 _NESTED_QUIET_SECONDS = 0.5  # shorter nested phases would only flicker
 _TICK_SECONDS = 0.25
 _LINE_SECONDS = (5.0, 60.0)  # shortest and longest pause between two lines of a log
-_BAR_CELLS = 16
+_BAR_CELLS = 10
+
+_T = TypeVar("_T")
 
 _SHOWN: ContextVar[bool] = ContextVar("progress", default=True)
 
@@ -40,6 +43,7 @@ class Phase:
         unit: Plural name of the units, e.g. ``rounds``.
         done: Number of finished units.
         detail: Text after the counts, or a function that returns it when it is shown.
+        elsewhere: Progress of a part of the work that another process does.
         estimate: Function that returns the remaining seconds, or None if unknown. By
             default they follow from the rate so far.
     """
@@ -50,6 +54,7 @@ class Phase:
         """Start the clock, with ``done`` units finished earlier."""
         self.label, self.total, self.unit, self.done = label, total, unit, done
         self.detail: str | Callable[[], str] = ""
+        self.elsewhere = ""
         self.estimate: Callable[[], float | None] = self._seconds_left
         self.begun = monotonic()
         self.thread = threading.get_ident()
@@ -61,21 +66,22 @@ class Phase:
 
     def open(self) -> None:
         """Show the phase from now on, unless progress is turned off."""
-        if progress_is_shown():
+        if _SHOWN.get() and os.environ.get(SWITCH) != "0":
             _display.add(self)
 
     def close(self, *, finished: bool = False) -> None:
         """Stop showing the phase and any that were left open inside it."""
         _display.remove(self, finished=finished)
 
-    def text(self, *, timed: bool = True) -> str:
-        """Return the label, counts and detail and, if ``timed``, the time."""
+    def text(self, *, timed: bool, detailed: bool) -> str:
+        """Return the label and counts, optionally with the detail and the time."""
         parts = []
         if self.total:
             parts.append(f"{self.done:,} of {self.total:,} {self.unit}".rstrip())
         elif self.done:
             parts.append(f"{self.done:,} {self.unit}".rstrip())
-        parts.append(self.detail if isinstance(self.detail, str) else self.detail())
+        if detailed:
+            parts.append(self.detail if isinstance(self.detail, str) else self.detail())
         if timed and (left := self.estimate()):
             parts.append(f"about {format_duration(left)} left")
         elif timed:
@@ -105,6 +111,20 @@ def phase(
         work.close(finished=finished)
 
 
+def counted(items: Sequence[_T], label: str, unit: str) -> Iterator[_T]:
+    """Yield items as a phase within an enclosing ``phase``; without one, only yield.
+
+    The enclosing phase ends this one even if the iterator is abandoned.
+    """
+    if not _display.phases:
+        yield from items
+        return
+    with phase(label, len(items), unit=unit) as work:
+        for item in items:
+            yield item
+            work.advance()
+
+
 @contextmanager
 def showing_progress(shown: bool) -> Iterator[None]:
     """Hide all phases in the block unless ``shown``; inner blocks cannot undo it."""
@@ -116,8 +136,8 @@ def showing_progress(shown: bool) -> Iterator[None]:
 
 
 def progress_is_shown() -> bool:
-    """Return whether a phase that starts here would be shown."""
-    return _SHOWN.get() and os.environ.get(SWITCH) != "0"
+    """Return False within a ``showing_progress(False)`` block."""
+    return _SHOWN.get()
 
 
 @contextmanager
@@ -130,6 +150,11 @@ def progress_paused() -> Iterator[None]:
         yield
 
 
+def relay_progress(send: Callable[[str], None]) -> None:
+    """Pass this process's progress to ``send`` as text, in place of showing it."""
+    _display.relay = _Relay(send)
+
+
 def format_duration(seconds: float) -> str:
     """Format a duration, e.g. ``40 s``, ``12 min`` or ``3 h 5 min``."""
     if seconds < 90:
@@ -140,12 +165,14 @@ def format_duration(seconds: float) -> str:
     return f"{minutes // 60} h {minutes % 60} min"
 
 
-def _describe(phases: list[Phase]) -> list[str]:
-    """Return one text per phase; the innermost and those with a total tell the time."""
-    return [
-        _one_line(each.text(timed=bool(each.total) or each is phases[-1]))
+def _describe(phases: list[Phase], *, detailed: bool = True) -> list[str]:
+    """Return one text per phase, followed by the progress of other processes."""
+    texts = [
+        each.text(timed=bool(each.total) or each is phases[-1], detailed=detailed)
         for each in phases
     ]
+    texts += (part for each in phases for part in each.elsewhere.split(" > ") if part)
+    return [_one_line(text) for text in texts]
 
 
 def _one_line(text: str) -> str:
@@ -153,9 +180,9 @@ def _one_line(text: str) -> str:
 
 
 def _finished_share(phases: list[Phase]) -> float | None:
-    """Return the finished share of the innermost phase that has a total."""
+    """Return the finished share of the outermost phase that has a total."""
     shares = [each.done / total for each in phases if (total := each.total)]
-    return min(max(shares[-1], 0.0), 1.0) if shares else None
+    return min(max(shares[0], 0.0), 1.0) if shares else None
 
 
 class _LogLines:
@@ -201,11 +228,12 @@ class _TerminalBar:
             bar = f"{on * full}{off * (_BAR_CELLS - full)} "
         width = self._columns() - 2  # a line that wraps cannot be redrawn
         texts = _describe(phases)
-        for k in range(len(texts) - 1):
-            if cell_len(bar + " > ".join(texts)) > width:
-                texts[k] = _one_line(phases[k].label)
-        while len(texts) > 1 and cell_len(bar + " > ".join(texts)) > width:
-            del texts[0]
+        if cell_len(bar + " > ".join(texts)) > width:
+            texts = _describe(phases, detailed=False)
+        while cell_len(bar + " > ".join(texts)) > width and (
+            bare := [text for text in texts[:-1] if ":" not in text]
+        ):
+            texts.remove(bare[0])  # a label without counts says least
         line = bar + " > ".join(texts)
         self._drawn = True
         self._write(set_cell_size(line, min(cell_len(line), width)) + " ")
@@ -235,8 +263,8 @@ class _NotebookBar:
     def show(self, phases: list[Phase]) -> None:
         rows = []
         texts = _describe(phases)
-        for each, text in zip(phases, texts, strict=True):
-            share = _finished_share([each])
+        for k, text in enumerate(texts):
+            share = _finished_share(phases[k : k + 1])
             value = "" if share is None else f' value="{share:.3f}"'
             rows.append(
                 f"<div><progress{value}></progress> <code>{html.escape(text)}</code>"
@@ -254,7 +282,20 @@ class _NotebookBar:
             self._handle.update(bundle, raw=True)
 
 
-_Output = _LogLines | _TerminalBar | _NotebookBar
+class _Relay:
+    """Text for another process to show."""
+
+    def __init__(self, send: Callable[[str], None]) -> None:
+        self._send = send
+
+    def show(self, phases: list[Phase]) -> None:
+        self._send(" > ".join(_describe(phases)))
+
+    def close(self, summary: str) -> None:
+        pass
+
+
+_Output = _LogLines | _TerminalBar | _NotebookBar | _Relay
 
 
 def _choose_output() -> _Output:
@@ -281,6 +322,7 @@ class _Display:
         self.lock = threading.RLock()
         self.phases: list[Phase] = []
         self.output: _Output | None = None
+        self.relay: _Relay | None = None
         self._ended = threading.Event()
 
     def add(self, work: Phase) -> None:
@@ -320,6 +362,8 @@ class _Display:
             thread.start()
 
     def _refresh_until(self, ended: threading.Event) -> None:
+        # Otherwise this thread would take a Ctrl-C that the main thread has blocked.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
         pause = QUIET_SECONDS
         while not ended.wait(pause):
             self.refresh()
@@ -329,7 +373,7 @@ class _Display:
         # A closed or missing stream must not disturb the work.
         with self.lock, suppress(Exception):
             if phases := self.visible():
-                self.output = self.output or _choose_output()
+                self.output = self.output or self.relay or _choose_output()
                 self.output.show(phases)
 
     def visible(self) -> list[Phase]:
@@ -341,7 +385,7 @@ class _Display:
         wrappers = [
             outer
             for outer, inner in pairwise(old)
-            if outer.label == inner.label and not outer.total
+            if outer.label == inner.label and outer.total in (None, inner.total)
         ]
         return [each for each in old if each not in wrappers]
 

@@ -16,6 +16,7 @@ from typer.core import TyperArgument, TyperCommand
 
 from dfl_unlearn import __version__
 from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
+from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.cli.commands import (
     audit,
     demo,
@@ -37,14 +38,19 @@ __all__ = ["app", "main"]
 
 
 class _Command(TyperCommand):
-    """A command that restores its arguments' help, which click 8.5 resets to None."""
+    """A command that shows no progress with ``--quiet`` or ``--json``."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        # Restore the arguments' help, which click 8.5 resets to None.
         declared = inspect.get_annotations(kwargs["callback"])
         for param in self.params:
             if isinstance(param, TyperArgument):
                 param.help = declared[param.name].__metadata__[0].help
+
+    def invoke(self, ctx: Any) -> Any:
+        with showing_progress(not any(map(ctx.params.get, ("quiet", "as_json")))):
+            return super().invoke(ctx)
 
 
 app = typer.Typer(

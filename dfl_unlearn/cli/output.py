@@ -10,8 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
+from dfl_unlearn._core.progress import progress_paused
 from dfl_unlearn._core.validate import strip_control_chars
 
 if TYPE_CHECKING:
@@ -40,6 +41,14 @@ class SanitizingFormatter(logging.Formatter):
         return printable_lines(super().format(record))
 
 
+class _StderrHandler(logging.StreamHandler[TextIO]):
+    """Log handler whose lines do not run into a progress bar."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with progress_paused():
+            super().emit(record)
+
+
 def printable_lines(text: str) -> str:
     """Return text without control characters except line ends."""
     return "\n".join(strip_control_chars(line) for line in text.split("\n"))
@@ -50,7 +59,7 @@ def logs_to_stderr() -> Iterator[None]:
     """Send logs and warnings to stderr, one line each."""
     level = os.environ.get("DFL_UNLEARN_LOG", "WARNING").upper()
     logger = logging.getLogger("dfl_unlearn")
-    handler = logging.StreamHandler(sys.stderr)
+    handler = _StderrHandler()
     handler.setFormatter(SanitizingFormatter("%(levelname)s %(name)s: %(message)s"))
     logger.addHandler(handler)
     level_before = logger.level
@@ -154,11 +163,13 @@ def print_info(line: str) -> None:
 def print_even_if_quiet(text: str) -> None:
     """Print text to standard output, even with ``--quiet``."""
     if sys.stdout is not None:  # it may have been closed
-        sys.stdout.write(printable_lines(text) + "\n")
-        sys.stdout.flush()  # preserves order if both streams go to one file
+        with progress_paused():
+            sys.stdout.write(printable_lines(text) + "\n")
+            sys.stdout.flush()  # preserves order if both streams go to one file
 
 
 def print_error(text: str) -> None:
     """Print text to standard error."""
     if sys.stderr is not None:
-        sys.stderr.write(printable_lines(text) + "\n")
+        with progress_paused():
+            sys.stderr.write(printable_lines(text) + "\n")

@@ -7,24 +7,21 @@ from the latest checkpoint, with results bitwise identical to an uninterrupted r
 """
 
 import logging
-import sys
-import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
-from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import Phase
+from dfl_unlearn._core.progress import progress_is_shown as progress_is_shown
+from dfl_unlearn._core.progress import showing_progress as showing_progress
 from dfl_unlearn.engine.backend import RoundInfo
 
 logger = logging.getLogger(__name__)
 
 Callback = Any  # an object with some of the methods above
-
-QUIET_SECONDS = 5.0
-_RAREST_SECONDS = 60.0
 
 
 def notify_callbacks(callbacks: Sequence[Callback], hook: str, *args: Any) -> None:
@@ -35,117 +32,57 @@ def notify_callbacks(callbacks: Sequence[Callback], hook: str, *args: Any) -> No
             method(*args)
 
 
-_SHOWN: ContextVar[bool] = ContextVar("progress", default=False)
-
-
-@contextmanager
-def showing_progress(shown: bool) -> Iterator[None]:
-    """Set whether nested training, such as a protocol's retraining, shows progress."""
-    token = _SHOWN.set(shown)
-    try:
-        yield
-    finally:
-        _SHOWN.reset(token)
-
-
-def progress_is_shown() -> bool:
-    """Return whether an enclosing ``showing_progress`` block enables progress."""
-    return _SHOWN.get()
-
-
 class DelayedStatusWriter:
-    """Writes status lines to standard error once the work has taken a few seconds."""
-
-    def __init__(self) -> None:
-        """Start the clock."""
-        self._begun = time.monotonic()
+    """Logs status lines; what takes long is shown by its own phase."""
 
     def __call__(self, line: str) -> None:
-        """Write a line unless less than ``QUIET_SECONDS`` have passed."""
-        if time.monotonic() - self._begun >= QUIET_SECONDS:
-            _write_status(line)
-
-
-def _write_status(line: str) -> None:
-    if sys.stderr is not None:
-        sys.stderr.write(f"... {validate.strip_control_chars(line)}\n")
-        sys.stderr.flush()
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration, e.g. ``40 s``, ``12 min`` or ``3 h 5 min``."""
-    if seconds < 90:
-        return f"{max(1, round(seconds))} s"
-    minutes = round(seconds / 60)
-    if minutes < 90:
-        return f"{minutes} min"
-    return f"{minutes // 60} h {minutes % 60} min"
+        """Log a line."""
+        logger.info("%s", line)
 
 
 class ProgressLog:
-    """A progress bar on a terminal; otherwise text lines with the remaining time.
+    """Shows the rounds of a training as a phase, and logs a line after each tenth."""
 
-    Lines are at least five seconds apart and slow down to one per minute as the run
-    proceeds. A line is also logged after each tenth of the run.
-    """
+    def __init__(
+        self, rounds: int, *, label: str = "training", done: int | None = None
+    ) -> None:
+        """Set up progress output for ``rounds`` rounds, titled ``label``.
 
-    def __init__(self, rounds: int, *, label: str = "training") -> None:
-        """Set up progress output for ``rounds`` rounds, titled ``label``."""
-        self._rounds = rounds
-        self._label = label
+        ``done`` is the number of rounds finished earlier. If it is None, the output
+        starts with the first round that is reported.
+        """
+        self._rounds, self._label = rounds, label
         self._every = max(1, rounds // 10)
-        self._bar: Any = None
-        self._begun = self._told = time.monotonic()
-        self._done = 0  # in this process: a resumed run begins at a later round
-        if sys.stderr is not None and sys.stderr.isatty():
-            from rich.console import Console
-            from rich.progress import (
-                BarColumn,
-                MofNCompleteColumn,
-                Progress,
-                TextColumn,
-                TimeRemainingColumn,
-            )
-
-            self._bar = Progress(
-                TextColumn(label),
-                BarColumn(),
-                MofNCompleteColumn(),
-                TextColumn("rounds"),
-                TimeRemainingColumn(),
-                console=Console(stderr=True),
-                transient=True,
-            )
-            self._task = self._bar.add_task(label, total=rounds)
-            self._bar.start()
+        self._phase = None if done is None else self._open(done)
 
     def on_round(self, info: RoundInfo) -> None:
-        """Update the bar, or write a line if one is due."""
-        if self._bar is not None:
-            self._bar.update(self._task, completed=info.round)
-            return
-        if info.round % self._every == 0 or info.round == self._rounds:
-            logger.info("%s", self._format_line(info))
-        self._done += 1
-        now = time.monotonic()
-        taken = now - self._begun
-        pause = min(max(QUIET_SECONDS, taken / 4), _RAREST_SECONDS)
-        if now - self._told >= pause and info.round < self._rounds:
-            left = taken / self._done * (self._rounds - info.round)
-            _write_status(
-                f"{self._format_line(info)}, about {format_duration(left)} left"
-            )
-            self._told = now
+        """Count a round."""
+        work = self._phase = self._phase or self._open(info.round)
+        work.detail = partial(describe_loss, info.loss)
+        work.advance(info.round - work.done)
+        last = info.round == self._rounds
+        due = last or info.round % self._every == 0
+        if due and progress_is_shown() and logger.isEnabledFor(logging.INFO):
+            line = f"{self._label}: round {info.round} of {self._rounds}"
+            logger.info("%s", ", ".join(filter(None, (line, describe_loss(info.loss)))))
+        if last:
+            self.close(finished=True)
 
-    def _format_line(self, info: RoundInfo) -> str:
-        known = info.loss[~np.isnan(info.loss)]
-        loss = f"mean loss {known.mean():.4f}" if len(known) else "no samples drawn"
-        line = f"{self._label}: round {info.round} of {self._rounds}"
-        return (
-            f"{line}, {loss}" if len(info.loss) else line
-        )  # a Flower app may report no loss
+    def close(self, *, finished: bool = False) -> None:
+        """End the output."""
+        if self._phase is not None:
+            self._phase.close(finished=finished)
+            self._phase = None
 
-    def close(self) -> None:
-        """Remove the bar."""
-        if self._bar is not None:
-            self._bar.stop()
+    def _open(self, done: int) -> Phase:
+        work = Phase(self._label, self._rounds, unit="rounds", done=done)
+        work.open()
+        return work
+
+
+def describe_loss(losses: NDArray[np.float64]) -> str:
+    """Return the mean of the peers' losses as text; empty if none is reported."""
+    if not len(losses):
+        return ""
+    known = losses[~np.isnan(losses)]
+    return f"mean loss {known.mean():.4f}" if len(known) else "no samples drawn"

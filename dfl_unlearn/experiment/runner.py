@@ -1,6 +1,7 @@
 """Execution and resumption of an experiment in its run folder."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn._core.files.config_file import to_toml
+from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
@@ -88,17 +90,23 @@ def run_experiment(
         The run, the outcomes, and one table of metrics per outcome.
     """
     occasion = None if index is None else index.occasion
-    parts = build_parts(experiment, max_graph_mb=max_graph_mb, occasion=occasion)
-    plan = plan_training(*parts, experiment.training, experiment.execution)
-    check_requests(experiment, *parts)
-    if experiment.report.tensorboard:
-        check_installed()
-    folder = RunFolder.create(runs, experiment.name)
-    config = to_config(experiment)
-    with together():
-        folder.write_text("config.toml", to_toml(config))
-        folder.write_json("config.json", config)
-    return _run_missing_stages(experiment, folder, plan, tell, refusals, index, also)
+    with _experiment_phase(experiment):
+        with phase("loading data"):
+            parts = build_parts(
+                experiment, max_graph_mb=max_graph_mb, occasion=occasion
+            )
+        plan = plan_training(*parts, experiment.training, experiment.execution)
+        check_requests(experiment, *parts)
+        if experiment.report.tensorboard:
+            check_installed()
+        folder = RunFolder.create(runs, experiment.name)
+        config = to_config(experiment)
+        with together():
+            folder.write_text("config.toml", to_toml(config))
+            folder.write_json("config.json", config)
+        return _run_missing_stages(
+            experiment, folder, plan, tell, refusals, index, also
+        )
 
 
 def resume_experiment(
@@ -143,17 +151,18 @@ def resume_experiment(
     experiment = read_stored(run_folder.read_json("config.json"), "config.json")
     if execution is not None:
         experiment = replace(experiment, execution=execution)
-    if run_folder.path("manifest.json").is_file():
-        # The input files may have changed since; ``resume`` validates the stored run.
-        plan = TrainingPlan(
-            *read_topology_data_model(run_folder.root), experiment.training
-        )
-    else:
-        parts = build_parts(experiment, max_graph_mb=max_graph_mb)
-        plan = plan_training(*parts, experiment.training, experiment.execution)
-    with run_folder.locked():
-        run_folder.remove_leftovers()
-    return _run_missing_stages(experiment, run_folder, plan, tell, refusals, index)
+    with _experiment_phase(experiment):
+        if run_folder.path("manifest.json").is_file():
+            # The input files may have changed; ``resume`` validates the stored run.
+            plan = TrainingPlan(
+                *read_topology_data_model(run_folder.root), experiment.training
+            )
+        else:
+            parts = build_parts(experiment, max_graph_mb=max_graph_mb)
+            plan = plan_training(*parts, experiment.training, experiment.execution)
+        with run_folder.locked():
+            run_folder.remove_leftovers()
+        return _run_missing_stages(experiment, run_folder, plan, tell, refusals, index)
 
 
 def unfinished_experiment(folder: str | Path) -> Experiment | None:
@@ -181,6 +190,13 @@ def observers_of(folder: str | Path) -> list[Callback]:
         return []
     config = run_folder.read_json("config.json")
     return _build_callbacks(read_stored(config, "config.json"), run_folder)
+
+
+@contextmanager
+def _experiment_phase(experiment: Experiment) -> Iterator[None]:
+    """Show the stages of an experiment under its name, unless it turns progress off."""
+    with showing_progress(experiment.execution.progress), phase(experiment.name):
+        yield
 
 
 def _run_missing_stages(
@@ -219,12 +235,20 @@ def _run_missing_stages(
             tell=tell,
             index=index,
         )
-    tables = evaluate_outcomes(outcomes, experiment.evaluation.metrics, tell=tell)
+    with phase("evaluating"):
+        tables = evaluate_outcomes(outcomes, experiment.evaluation.metrics)
     if experiment.report.figures or experiment.report.html:
         tell("writing figures and the HTML report")
-    write_results(
-        folder, run, outcomes, tables, experiment.report, refusals=refused, also=also
-    )
+    with phase("writing results"):
+        write_results(
+            folder,
+            run,
+            outcomes,
+            tables,
+            experiment.report,
+            refusals=refused,
+            also=also,
+        )
     if refusals is not None:
         refusals.extend(refused)
     elif refused:

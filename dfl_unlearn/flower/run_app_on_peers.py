@@ -13,10 +13,10 @@ from flwr.app import ArrayRecord, ConfigRecord
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn._core.validate import safe_repr
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.backend import RoundInfo
-from dfl_unlearn.engine.callbacks import DelayedStatusWriter, ProgressLog
+from dfl_unlearn.engine.callbacks import describe_loss
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.effective_mixing_matrices import RoundWeights
 from dfl_unlearn.engine.run import TrainedRun
@@ -68,7 +68,7 @@ def run_app(
             round.
         keep_rounds: Store the models of every round if they fit in a quarter of the
             free memory, which saves ``leave_out`` one of its two trainings.
-        progress: Show a progress bar on a terminal, otherwise log lines for long runs.
+        progress: Whether to show the progress of long runs.
         flower_log: Show Flower's log, which includes the server-side evaluation.
         run_config: Overrides of ``[tool.flwr.app.config]``, under the app's keys.
         **settings: More overrides, with underscores for hyphens.
@@ -382,23 +382,19 @@ class AppNetwork:
 @contextmanager
 def _show_progress(peers: FlowerPeers, label: str, last: int | None) -> Iterator[None]:
     """Show progress up to round ``last``, if known; an empty label shows nothing."""
-    bar, lines = (
-        ProgressLog(last, label=label) if label and last else None,
-        DelayedStatusWriter(),
-    )
+    with (
+        showing_progress(bool(label)),
+        phase(label, last, unit="rounds", done=len(peers.trained)) as work,
+    ):
 
-    def on_round(t: int, told: Mapping[int, Figures]) -> None:
-        if bar is None:
-            lines(f"{label}: round {t}")
-            return
-        name = next((k for one in told.values() for k in one if "loss" in k), "")
-        loss = np.array([one[name] for one in told.values() if name in one], float)
-        bar.on_round(RoundInfo(round=t, loss=loss, gradient_norms=loss[:0], seconds=0))
+        def on_round(t: int, told: Mapping[int, Figures]) -> None:
+            name = next((k for one in told.values() for k in one if "loss" in k), "")
+            losses = [one[name] for one in told.values() if name in one]
+            work.detail = describe_loss(np.array(losses, float))
+            work.advance(t - work.done)
 
-    peers.on_round = on_round if label else None
-    try:
-        yield
-    finally:
-        peers.on_round = None
-        if bar is not None:
-            bar.close()
+        peers.on_round = on_round if label else None
+        try:
+            yield
+        finally:
+            peers.on_round = None

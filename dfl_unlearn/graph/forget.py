@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 import numpy as np
 
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.accounting.certificate import CLAIMED, Assumption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
@@ -148,6 +149,7 @@ class Forgotten:
         return replace(trained, params=outcome.params)
 
 
+@phase("unlearning")
 def forget(
     trained: TrainedGraph,
     request: ForgetRequest,

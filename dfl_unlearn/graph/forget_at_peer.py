@@ -19,6 +19,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
@@ -114,6 +115,7 @@ class PeerForgot:
                 )
                 yield PeerVerdict(peer, int(hops[peer]), wanted, report)
 
+    @phase("retraining")
     def retrained(self, count: int, seed: int = 0) -> list[TrainedRun]:
         """Retrain all peers on the updated graph ``count`` times, with new seeds."""
         data, model = peers_of(
@@ -125,7 +127,7 @@ class PeerForgot:
         config = self.run.config
         return [
             simulate(self.run.topology, data, model, replace(config, seed=int(each)))
-            for each in draws
+            for each in counted(draws.tolist(), "retraining", "references")
         ]
 
     @property
@@ -156,6 +158,7 @@ class PeerVerdict:
     report: VerificationReport
 
 
+@phase("unlearning")
 def forget_at_peer(
     run: TrainedRun,
     parts: GraphParts,

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
@@ -250,6 +251,7 @@ def default_recipe(backbone: Backbone) -> TrainingRecipe:
     )
 
 
+@phase("training")
 def train(
     graph: GraphData,
     backbone: Backbone | str = "gcn",

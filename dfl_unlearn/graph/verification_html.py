@@ -12,6 +12,7 @@ from pathlib import Path
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.html import Html
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.graph import verification_plots
 from dfl_unlearn.graph.evidence.membership_attacks import MembershipAttackResult
 from dfl_unlearn.graph.evidence.retraining_distance import MEASURES, Measured
@@ -192,6 +193,7 @@ def _other_metrics_table(report: VerificationReport) -> Html:
     )
 
 
+@phase("writing the report")
 def write_verification(report: VerificationReport, folder: str | Path) -> Path:
     """Return the path of the HTML report after writing a verification to ``folder``.
 

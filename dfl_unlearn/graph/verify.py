@@ -33,6 +33,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.evidence.membership_attacks import (
@@ -222,6 +223,7 @@ class Verifier:
         validate.integer(references=self.references, at_least=3)
         validate.integer(anchors=self.anchors, size=self.size, at_least=1)
 
+    @phase("retraining")
     def retrained(self, done: Forgotten) -> list[TrainedGraph]:
         """Train the references on the updated graph: same recipe, other seeds."""
         rng = RngTree(self.seed)
@@ -233,9 +235,10 @@ class Verifier:
                 l2=done.before.model.l2,
                 seed=rng.child(f"reference-{i}"),
             )
-            for i in range(self.references)
+            for i in counted(range(self.references), "retraining", "references")
         ]
 
+    @phase("verifying")
     def verify(
         self, done: Forgotten, references: Sequence[TrainedGraph] | None = None
     ) -> VerificationReport:
@@ -277,7 +280,10 @@ class Verifier:
             return reading
 
         probe = [read(each, graph, True) for each in (before, done.after)]
-        probe += [read(each, graph, False) for each in others]
+        probe += [
+            read(each, graph, False)
+            for each in counted(others, "probing", "references")
+        ]
         deployed = [probe[0], read(done.after, left, True)]
         deployed += [read(each, left, False) for each in others]
         members, strangers = _members_and_nonmembers(done, rng)

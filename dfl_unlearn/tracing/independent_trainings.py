@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import counted
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend_inputs import EngineSetup
@@ -193,7 +194,7 @@ def _train_stacked(
     shard = Shard(work, config)
     faults = _replica_faults(run, config, schedule, trees, begin, ahead)
     linked: tuple[object, ShardLinks] | None = None
-    for t in range(begin, begin + rounds):
+    for t in counted(range(begin, begin + rounds), f"block of {k}", "rounds"):
         weights = mixing_sparsity_matrix(schedule, faults[0] if faults else None, t)
         if linked is None or linked[0] is not weights:
             linked = (weights, _disjoint_replica_edges(weights, k))

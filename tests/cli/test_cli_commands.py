@@ -36,7 +36,6 @@ def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
 ):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DFL_UNLEARN_RUNS", raising=False)
-    monkeypatch.setattr("dfl_unlearn.engine.callbacks.QUIET_SECONDS", 1e9)
     assert call("demo", "--name", "first") == 0
     out, err = capsys.readouterr()
     for part in ("TRAINED", "INFLUENCE", "Forgetting all data of peer 3", "CERTIFIED"):

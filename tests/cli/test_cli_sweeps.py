@@ -50,14 +50,14 @@ def test_a_dry_run_lists_the_cases_and_writes_nothing(file, tmp_path, capsys):
     assert told["cases"][0]["point"] == point
 
 
-def test_a_sweep_tells_what_it_did_and_goes_on(file, tmp_path, capsys):
+def test_a_sweep_tells_what_it_did_and_goes_on(file, tmp_path, capsys, slow_phases):
     words = ("sweep", file, "--runs", tmp_path, "--jobs", 1)
     assert call(*words) == 0
     out, err = capsys.readouterr()
     assert "2 of 2 cases are complete, 0 failed" in out
     assert "rings/table.csv" in out
     assert "Next: dfl-unlearn report rings" in out
-    assert err.splitlines()[-1] == "sweep: 2 of 2 cases"
+    assert "... sweep: 2 of 2 cases" in err
     before = (tmp_path / "rings/sweep.json").read_bytes()
     assert call(*words, "--json", "training.local.steps=1,2,3") == 0
     out, err = capsys.readouterr()

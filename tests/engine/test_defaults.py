@@ -1,6 +1,5 @@
 """Training without a configuration converges, and tells how far it is."""
 
-import itertools
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -89,17 +88,17 @@ def test_a_file_asks_for_the_same_training_and_its_own_keys_win():
         read_experiment({"training": {"converge": 1}})
 
 
-def test_a_file_gets_lines_of_progress_with_the_time_left(monkeypatch, capsys):
-    clock = SimpleNamespace(monotonic=itertools.count().__next__)
-    monkeypatch.setattr(callbacks, "time", clock)
-    progress = callbacks.ProgressLog(1000)
+def test_a_file_gets_lines_of_progress_with_the_time_left(progress_clock, capsys):
+    progress = callbacks.ProgressLog(1000, done=400)
     for done in range(401, 1001):
         progress.on_round(SimpleNamespace(round=done, loss=np.ones(2)))
+        progress_clock.wait(1)
     lines = capsys.readouterr().err.splitlines()
     assert (
         lines[0]
-        == "... training: round 405 of 1000, mean loss 1.0000, about 10 min left"
+        == "... training: 402 of 1,000 rounds, mean loss 1.0000, about 10 min left"
     )
+    assert lines[-1] == "... training: done in 10 min"
     assert 10 <= len(lines) <= 30
 
 

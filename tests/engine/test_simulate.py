@@ -279,13 +279,15 @@ def test_callbacks_hear_of_rounds_evaluations_and_the_end():
     ]
 
 
-def test_a_bar_is_drawn_on_a_terminal(monkeypatch):
+def test_a_bar_is_drawn_on_a_terminal(monkeypatch, progress_clock, capsys):
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
     bar = ProgressLog(2)
     bar.on_round(
         RoundInfo(round=1, loss=np.ones(2), gradient_norms=np.ones(2), seconds=0.0)
     )
-    assert bar._bar.tasks[0].completed == 1
+    progress_clock.wait(2)
+    assert "█████░░░░░ training: 1 of 2 rounds" in capsys.readouterr().err
     bar.close()
 
 

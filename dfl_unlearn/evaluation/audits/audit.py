@@ -49,8 +49,8 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
 )
 from dfl_unlearn.evaluation.audits.references.replicas import (
     Progress,
+    audit_progress,
     map_replicas,
-    no_progress,
     progress_counter,
     replica_rng_trees,
     resolve_with_id,
@@ -99,7 +99,7 @@ def audit_epsilon(
         canaries: Canaries that replace the forget set; see
             ``evaluation.audits.canaries``.
         noise_check: Whether to also measure the noise that the protocol adds.
-        progress: Progress callback.
+        progress: Callback that receives the progress; None shows it.
 
     Returns:
         Error counts, lower bound, ceiling, measured noise and shift, negative controls
@@ -113,14 +113,12 @@ def audit_epsilon(
     if isinstance(protocol, str):
         protocol = unlearners.build(protocol)
     request = resolve_with_id(run, request)
-    with limited_threads(run.config.threads):
+    with limited_threads(run.config.threads), audit_progress(progress) as told:
         setting = AuditSetting.of(
             retrain_with_canaries(run, request, canaries), request
         )
         worlds = build_audit_experiment(setting, protocol)
-        audit = _ManyRunAudit(
-            setting, worlds, names, replicas, gamma, progress or no_progress
-        )
+        audit = _ManyRunAudit(setting, worlds, names, replicas, gamma, told)
         return audit.run_all_stages(noise_check)
 
 

@@ -31,6 +31,7 @@ from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
 )
 from dfl_unlearn.evaluation.audits.references.replicas import (
     Progress,
+    audit_progress,
     audited_setting,
     map_replicas,
     no_progress,
@@ -65,7 +66,7 @@ def audit_noise_std(
         replicas: Number of releases; None draws enough for a 3 % tolerance (6,100
             values per noise source, more if there are many sources).
         gamma: Probability that independent noise is reported as dependent.
-        progress: Progress callback.
+        progress: Callback that receives the progress; None shows it.
 
     Returns:
         A result with test ``noise``. It holds the standard deviation of the noise
@@ -75,8 +76,8 @@ def audit_noise_std(
     validate.number(above=0, below=1, gamma=gamma)
     if isinstance(protocol, str):
         protocol = unlearners.build(protocol)
-    setting, told = audited_setting(run, request), progress or no_progress
-    with limited_threads(run.config.threads):
+    setting = audited_setting(run, request)
+    with limited_threads(run.config.threads), audit_progress(progress) as told:
         worlds = build_audit_experiment(setting, protocol)
         target, claim = worlds.target.rows, worlds.claim
         count = (

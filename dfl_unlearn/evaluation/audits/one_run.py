@@ -19,6 +19,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
@@ -88,7 +89,7 @@ def one_run_audit(
     guesses = max(2, size // 4 * 2) if guesses is None else guesses
     validate.integer(at_least=2, at_most=size, guesses=guesses)
     guesses -= guesses % 2
-    with limited_threads(run.config.threads):
+    with limited_threads(run.config.threads), phase("auditing"):
         run = retrain_with_canaries(run, request, canaries)
         rows = np.flatnonzero(run.data.keep & ~retain_set_of(run, request).keep)
         tree = RngTree(f"audit/{run.rng.seed}").child("one-run")

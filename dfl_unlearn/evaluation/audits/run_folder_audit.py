@@ -1,11 +1,6 @@
-"""Audits of the outcomes in a run folder, with terminal progress output."""
+"""Audits of the outcomes in a run folder."""
 
-import logging
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
-
+from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.audits.audit import (
@@ -13,12 +8,9 @@ from dfl_unlearn.evaluation.audits.audit import (
     audit_epsilon,
     one_run_audit,
 )
-from dfl_unlearn.evaluation.audits.references.replicas import Progress, no_progress
 from dfl_unlearn.evaluation.audits.save_results import save_audit
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
-
-logger = logging.getLogger(__name__)
 
 
 def auditable_outcomes(run: TrainedRun, request_id: str | None = None) -> list[Outcome]:
@@ -60,13 +52,13 @@ def audit_outcome(
     show: bool = True,
 ) -> AuditResult:
     """Audit a stored outcome and save the result in its folder."""
-    if one_run:
-        result = one_run_audit(
-            outcome.run, outcome.request, outcome.protocol, gamma=gamma
-        )
-    else:
-        label = f"{outcome.request.request_id} {outcome.label}"
-        with _terminal_progress(label) if show else _silent_progress() as progress:
+    label = f"{outcome.request.request_id} {outcome.label}"
+    with showing_progress(show), phase(label):
+        if one_run:
+            result = one_run_audit(
+                outcome.run, outcome.request, outcome.protocol, gamma=gamma
+            )
+        else:
             result = audit_epsilon(
                 outcome.run,
                 outcome.request,
@@ -74,44 +66,6 @@ def audit_outcome(
                 replicas=replicas,
                 gamma=gamma,
                 statistic=statistic,  # type: ignore[arg-type]
-                progress=progress,
             )
     save_audit(outcome, result)
     return result
-
-
-@contextmanager
-def _silent_progress() -> Iterator[Progress]:
-    yield no_progress
-
-
-@contextmanager
-def _terminal_progress(label: str) -> Iterator[Progress]:
-    """Show a progress bar on a terminal; otherwise log one line per stage."""
-    if not sys.stderr.isatty():
-        yield (
-            lambda stage, done, total: (
-                logger.info("%s: %s, %d replicas", label, stage, total)
-                if done == total
-                else None
-            )
-        )
-        return
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, TextColumn
-    from rich.progress import Progress as Bars
-
-    columns: tuple[Any, ...] = (
-        TextColumn("{task.description}"),
-        BarColumn(),
-        MofNCompleteColumn(),
-    )
-    with Bars(*columns, console=Console(stderr=True), transient=True) as bars:
-        task = bars.add_task(label, total=None)
-
-        def told(stage: str, done: int, total: int) -> None:
-            bars.update(
-                task, description=f"{label}: {stage}", completed=done, total=total
-            )
-
-        yield told

@@ -165,7 +165,6 @@ class Sweep:
                 experiment = replace(
                     experiment,
                     name=name,
-                    execution=replace(experiment.execution, progress=False),
                     report=experiment.report if pages else _NO_PAGES,
                 )
                 case = PlannedCase(name, point, seed, experiment)

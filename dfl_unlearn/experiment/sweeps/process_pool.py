@@ -3,10 +3,10 @@
 Each worker is a single-threaded interpreter. On Linux it is forked from a fork server
 that has only imported what cases need (``imported``) and lives until the program ends;
 on other platforms, or without a directory for the server's socket, it is spawned. A
-worker receives a folder and a configuration as JSON and replies with the result. If it
-dies, only its own case fails; if the main program dies, it exits. Workers leave the
-terminal's process group, so Ctrl-C reaches only the main program, which then stops
-them.
+worker receives a folder and a configuration as JSON and replies with its progress and
+the result. If it dies, only its own case fails; if the main program dies, it exits.
+Workers leave the terminal's process group, so Ctrl-C reaches only the main program,
+which then stops them.
 """
 
 import functools
@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 
 from dfl_unlearn._core import graceful_shutdown
 from dfl_unlearn._core.files.temp_folder import make_socket_folder, socket_path_fits
+from dfl_unlearn._core.progress import relay_progress
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.experiment import to_config
 from dfl_unlearn.experiment.sweeps.failure_log import Failure, describe_error
@@ -71,6 +72,7 @@ class _Worker:
     dead: bool = False
     case: PlannedCase | None = None
     began: float = 0.0
+    progress: str = ""
 
 
 def task_to_json(task: Mapping[str, Any]) -> str:
@@ -115,11 +117,11 @@ def _start_method() -> str:
 
 def run_in_processes(
     cases: Sequence[PlannedCase], jobs: int, task_of: TaskOf
-) -> Iterator[CaseResult | None]:
+) -> Iterator[CaseResult | str]:
     """Run cases in order on ``jobs`` worker processes.
 
     Yields:
-        Each case as it ends, and None periodically while waiting.
+        Each case as it ends and, in between, the progress of the oldest running case.
 
     Raises:
         ResourceError: If no worker can be started.
@@ -139,7 +141,8 @@ def run_in_processes(
                 if worker.dead:
                     workers.remove(worker)
                     worker.pipe.close()
-                elif left:  # before yielding, so that the worker does not idle
+                elif left and worker.case is None:
+                    # Before yielding, so that the worker does not idle.
                     _assign_case(worker, left.popleft(), task_of)
                 if stillborn == _STILLBORN:
                     raise ResourceError(
@@ -150,8 +153,9 @@ def run_in_processes(
                     )
                 if ended is not None:
                     yield ended
-            if not heard:
-                yield None
+            running = [worker for worker in workers if worker.case is not None]
+            if running:
+                yield min(running, key=lambda worker: worker.began).progress
     finally:
         _stop_workers(workers)
 
@@ -223,7 +227,7 @@ def _hide_missing_main_file() -> Iterator[None]:
 
 
 def _assign_case(worker: _Worker, case: PlannedCase, task_of: TaskOf) -> None:
-    worker.case, worker.began = case, time.monotonic()
+    worker.case, worker.began, worker.progress = case, time.monotonic(), ""
     with suppress(OSError):  # a dead worker is detected when its pipe is read
         worker.pipe.send_bytes(task_to_json(task_of(case)).encode())
 
@@ -238,6 +242,9 @@ def _receive_result(worker: _Worker) -> CaseResult | None:
         worker.dead = True
         code = worker.process.exitcode
         return None if case is None else _dead_worker_result(case, code, seconds)
+    if isinstance(answer, str):
+        worker.progress = answer
+        return None
     worker.ready, worker.case = True, None
     if case is None:
         return None
@@ -298,6 +305,7 @@ def _worker_loop(pipe: Connection, environment: dict[str, str]) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     graceful_shutdown.exit_with_parent()
     logging.getLogger("dfl_unlearn").addHandler(logging.NullHandler())
+    relay_progress(lambda text: pipe.send_bytes(json.dumps(text).encode()))
     try:
         with graceful_shutdown.raise_on_signals(), suppress(EOFError, OSError):
             pipe.send_bytes(b"null")

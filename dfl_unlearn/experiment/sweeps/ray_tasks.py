@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.experiment.sweeps.failure_log import describe_error
@@ -25,8 +26,8 @@ from dfl_unlearn.experiment.sweeps.run_case import run_case
 
 def run_on_ray(
     cases: Sequence[PlannedCase], jobs: int, task_of: TaskOf
-) -> Iterator[CaseResult | None]:
-    """Like ``run_in_processes``, but with up to ``jobs`` Ray tasks of one CPU each."""
+) -> Iterator[CaseResult]:
+    """Run cases as up to ``jobs`` Ray tasks of one CPU each; yield each as it ends."""
     left = deque(cases)
     running: dict[Any, tuple[PlannedCase, float]] = {}
     with ray_session(jobs) as session:
@@ -42,8 +43,6 @@ def run_on_ray(
             for ref in heard:
                 case, began = running.pop(ref)
                 yield _collect_result(ray, ref, case, began)
-            if not heard:
-                yield None
 
 
 def _collect_result(ray: Any, ref: Any, case: PlannedCase, began: float) -> CaseResult:
@@ -68,7 +67,8 @@ def _collect_result(ray: Any, ref: Any, case: PlannedCase, began: float) -> Case
 def _run_task(arguments: str) -> tuple[str, str, int] | None:
     """Run a case from JSON arguments; return its error description, or None."""
     try:
-        run_case(**json.loads(arguments))
+        with showing_progress(False):
+            run_case(**json.loads(arguments))
     except Exception as error:
         return describe_error(error)
     return None

@@ -12,6 +12,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import make_folder, writing
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.filesystem import open_file
+from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.experiment.sweeps.failure_log import (
@@ -50,7 +51,7 @@ def run_sweep(
     jobs: int = 1,
     *,
     retry_failed: bool = False,
-    progress: bool = False,
+    progress: bool = True,
     engine: Literal["processes", "ray"] = "processes",
     pages: bool = False,
     max_graph_mb: int | None = None,
@@ -70,8 +71,8 @@ def run_sweep(
         jobs: Number of cases run in parallel, each with one thread; 1 runs them in this
             process. Cases whose training uses Ray run sequentially after the others.
         retry_failed: Whether to retry cases that failed in an earlier call.
-        progress: Whether to show progress and remaining time: a bar on a terminal,
-            otherwise one line per 10 %.
+        progress: Whether to show the finished cases, the remaining time and the phase
+            of a running case, once the sweep has taken two seconds.
         engine: Runs the parallel cases: local processes or Ray.
         pages: Whether each case writes the figures and HTML report that the base's
             ``report`` asks for; otherwise none does.
@@ -102,13 +103,14 @@ def run_sweep(
         start_fork_server()
     root = Path(folder)
     sweep = with_folder_version_defaults(root, sweep)
-    cases = sweep.cases(pages=pages)
-    plan = serialize_plan(sweep, cases)
+    with showing_progress(progress), phase("planning the sweep"):
+        cases = sweep.cases(pages=pages)
+        plan = serialize_plan(sweep, cases)
     check_folder_matches_plan(root, plan)
     make_folder(root / CASES)
     _ensure_lock_file(root / "lock")
     held = RunFolder(root)
-    with held.locked():
+    with held.locked(), showing_progress(progress), phase("sweep") as work:
         check_folder_matches_plan(root, plan)
         write_plan(root, plan)
         failures = ChecksummedLog(root / FAILURES, held.locked)
@@ -137,18 +139,18 @@ def run_sweep(
             }
 
         bar = SweepProgress(
+            work,
             len(cases),
             [case.seconds for case in done if case.seconds is not None],
             len(cases) - len(done) - len(left),
             jobs=jobs,
-            show=progress,
         )
         ahead: dict[str, CaseRows] = {}
         try:
             with closing(_run_cases(left, jobs, engine, task_of)) as all_ended:
                 for ended in all_ended:
-                    if ended is None:
-                        bar.refresh()
+                    if isinstance(ended, str):
+                        bar.show_running_case(ended)
                         continue
                     if ended.failure is not None:
                         append_failure_to_log(failures, ended.failure)
@@ -156,9 +158,9 @@ def run_sweep(
                         _prefetch_case_rows(before[ended.case.name], ahead)
                     bar.count_case(ended.seconds, failed=ended.failure is not None)
         finally:
-            bar.close()
-            view = replace(SweepView.open(root), ahead=ahead)
-            view.write_tables()
+            with phase("writing the tables"):
+                view = replace(SweepView.open(root), ahead=ahead)
+                view.write_tables()
     return view.table
 
 
@@ -191,7 +193,7 @@ def _ensure_lock_file(place: Path) -> None:
 
 def _run_cases(
     cases: Sequence[PlannedCase], jobs: int, engine: str, task_of: TaskOf
-) -> Generator[CaseResult | None, None, None]:
+) -> Generator[CaseResult | str, None, None]:
     """Yield as ``run_in_processes``; cases that use Ray run last, one at a time."""
     alone = [c for c in cases if c.experiment.execution.engine != "inline"]
     together = [c for c in cases if c.experiment.execution.engine == "inline"]

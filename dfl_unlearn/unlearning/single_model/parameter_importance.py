@@ -4,6 +4,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.progress import counted
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.curvature.objective_and_operators import (
@@ -35,7 +36,8 @@ def mean_squared_gradients(
         )
     per_sample = PerSampleGradients(model, theta)
     total = torch.zeros_like(theta)
-    for rows in torch.arange(len(data)).split(PART_ROWS):
+    parts = torch.arange(len(data)).split(PART_ROWS)
+    for rows in counted(parts, "parameter importance", "batches"):
         x = as_float_inputs(data.inputs[rows], torch.float64)
         y = data.labels[rows]
         ones = torch.ones(len(rows), dtype=torch.float64)

@@ -13,6 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.progress import counted
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import NumericalError
@@ -219,7 +220,8 @@ class LocalWork:
     def epochs(self, count: int) -> Iterator[int]:
         """Yield epoch numbers until the budget is spent."""
         limit = self.task.budget.max_epochs
-        for epoch in range(count if limit is None else min(count, limit)):
+        epochs = range(count if limit is None else min(count, limit))
+        for epoch in counted(epochs, "optimizing", "epochs"):
             if self.spent():
                 return
             yield epoch
@@ -241,7 +243,8 @@ class LocalWork:
         if size is not None:
             generator = self.generator(round=epoch, draw=draw)
             order = torch.randperm(len(data), generator=generator)
-        for index in order.split(size or max(1, len(data))):
+        batches = order.split(size or max(1, len(data)))
+        for index in counted(batches, "epoch", "batches"):
             if self.spent():
                 return
             yield TensorBatch(data.inputs[index], data.labels[index])

@@ -1,12 +1,14 @@
 """Sweeps that are carried out: what is complete, what failed, and side by side."""
 
 import json
+import multiprocessing
 import shutil
 
 import psutil
 import pytest
 from sweep_base import forgetting, tiny
 
+from dfl_unlearn._core.progress import Phase, format_duration, phase
 from dfl_unlearn.errors import (
     ConfigError,
     ConfigMismatchError,
@@ -18,8 +20,14 @@ from dfl_unlearn.errors import (
     StoreWriteError,
     UnsafeFormatError,
 )
-from dfl_unlearn.experiment.sweeps import Sweep, failed_cases, run, run_sweep
-from dfl_unlearn.experiment.sweeps.progress import SweepProgress, format_duration
+from dfl_unlearn.experiment.sweeps import (
+    Sweep,
+    failed_cases,
+    process_pool,
+    run,
+    run_sweep,
+)
+from dfl_unlearn.experiment.sweeps.progress import SweepProgress
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run
@@ -354,29 +362,36 @@ def test_pages_are_written_where_they_are_asked_for(tmp_path):
     assert len(list((tmp_path / "a").glob("cases/*/report.html"))) == 1
 
 
-def test_progress_is_a_line_per_tenth_with_an_estimate(capsys):
-    bar = SweepProgress(45, [3.0] * 5, 0, jobs=2, show=True)
-    for k in range(40):
-        bar.count_case(3.0, failed=k == 0)
-    bar.close()
-    lines = capsys.readouterr().err.splitlines()
-    assert len(lines) == 10
-    assert lines[0] == "sweep: 9 of 45 cases, 1 failed, about 54 s left"
-    assert lines[-1] == "sweep: 45 of 45 cases, 1 failed"
+def test_progress_counts_cases_and_failures_with_an_estimate(progress_clock, capsys):
+    with phase("sweep") as work:
+        bar = SweepProgress(work, 45, [3.0] * 5, 0, jobs=2)
+        for k in range(4):
+            bar.count_case(3.0, failed=k == 0)
+        bar.show_running_case("a > evaluating: 3 s so far")
+        progress_clock.wait(2)
+    assert capsys.readouterr().err.splitlines()[0] == (
+        "... sweep: 9 of 45 cases, 1 failed, about 54 s left > a > evaluating: 3 s so "
+        "far"
+    )
 
 
 def test_what_is_complete_already_gives_the_first_estimate():
-    assert SweepProgress(9, [], 0, jobs=2, show=False).remaining() is None
-    bar = SweepProgress(9, [2.0, 4.0], 1, jobs=2, show=False)
+    assert SweepProgress(Phase(""), 9, [], 0, jobs=2).remaining() is None
+    bar = SweepProgress(Phase(""), 9, [2.0, 4.0], 1, jobs=2)
     assert bar.remaining() == 9.0  # six cases of 3 s, two at a time
-    assert SweepProgress(4, [2.0] * 3, 0, jobs=2, show=False).remaining() == 2.0
+    assert SweepProgress(Phase(""), 4, [2.0] * 3, 0, jobs=2).remaining() == 2.0
 
 
-def test_progress_says_nothing_unasked(capsys):
-    bar = SweepProgress(2, [], 0, jobs=1, show=False)
-    bar.count_case(1.0, failed=False)
-    assert bar.remaining() == 1.0
-    assert capsys.readouterr() == ("", "")
+def test_a_worker_that_reports_progress_keeps_its_case():
+    here, there = multiprocessing.Pipe()
+    (case,) = Sweep(base=tiny(), axes={}).cases()
+    worker = process_pool._Worker(None, here, ready=True, case=case)
+    with here, there:
+        there.send_bytes(b'"evaluating"')
+        assert process_pool._receive_result(worker) is None
+        assert (worker.case, worker.progress) == (case, "evaluating")
+        there.send_bytes(b"null")
+        assert process_pool._receive_result(worker).case is case
 
 
 @pytest.mark.parametrize(

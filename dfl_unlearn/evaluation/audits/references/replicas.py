@@ -1,12 +1,14 @@
 """Seeding, execution and progress reporting of audit replicas."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import Phase, phase, showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
@@ -19,6 +21,24 @@ Progress = Callable[[str, int, int], None]
 
 def no_progress(stage: str, done: int, total: int) -> None:
     """Ignore a progress report."""
+
+
+@contextmanager
+def audit_progress(progress: Progress | None) -> Iterator[Progress]:
+    """Yield the callback of an audit: ``progress``, or one that shows the stages."""
+    current: Phase | None = None
+
+    def show(stage: str, done: int, total: int) -> None:
+        nonlocal current
+        if current is None or not done:
+            current = Phase(stage, total, unit="replicas")
+            current.open()
+        current.advance(done - current.done)
+        if done == total:
+            current.close()
+
+    with showing_progress(progress is None), phase("auditing"):
+        yield progress or show
 
 
 def resolve_with_id(run: TrainedRun, request: ForgetRequest) -> ForgetRequest:

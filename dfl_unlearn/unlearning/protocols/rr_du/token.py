@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.func import grad, vmap
 
 from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.progress import counted
 from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.noise.release import (
     GaussianRelease,
@@ -92,7 +93,8 @@ class Token:
             watch(0, theta)
         kept = frozenset() if route.faulty is None else route.faulty.kept
         copies = {0: self._backup_copy(theta)}
-        for hop, holder in enumerate(route.holders.tolist()):
+        holders = counted(route.holders.tolist(), "random walk", "hops")
+        for hop, holder in enumerate(holders):
             taken = self.gradients
             if hop and route.parent(hop) != hop - 1:
                 theta = self._restore_copy(copies[route.parent(hop)])
