@@ -14,9 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._core.progress import Phase
-from dfl_unlearn._core.progress import progress_is_shown as progress_is_shown
-from dfl_unlearn._core.progress import showing_progress as showing_progress
+from dfl_unlearn._core.progress import Phase, progress_is_shown
 from dfl_unlearn.engine.backend import RoundInfo
 
 logger = logging.getLogger(__name__)
@@ -30,14 +28,6 @@ def notify_callbacks(callbacks: Sequence[Callback], hook: str, *args: Any) -> No
         method = getattr(callback, hook, None)
         if method is not None:
             method(*args)
-
-
-class DelayedStatusWriter:
-    """Logs status lines; what takes long is shown by its own phase."""
-
-    def __call__(self, line: str) -> None:
-        """Log a line."""
-        logger.info("%s", line)
 
 
 class ProgressLog:

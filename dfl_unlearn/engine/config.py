@@ -466,7 +466,7 @@ class ExecutionConfig:
             this machine.
         ray_allow_remote: Permission to send code and data to other machines. Required
             to join any cluster, even one on this machine.
-        progress: Whether to show progress: a bar on a terminal, otherwise text lines.
+        progress: Whether to show the progress of work that takes over two seconds.
         allow_large: Whether to start even if the estimated memory exceeds 80 % of the
             available memory.
 
@@ -488,7 +488,7 @@ class ExecutionConfig:
     ray_address: str | None = None
     ray_allow_remote: bool = False
     max_wall_s: float | None = None
-    progress: bool = False
+    progress: bool = True
     allow_large: bool = False
 
     def __post_init__(self) -> None:

@@ -84,6 +84,6 @@ class PeerState:
         mean = self.mean()
         away = mean.new_empty(_PEERS, len(mean))
         for rows in self.params.split(_PEERS):
-            some = torch.sub(rows, mean, out=away[: len(rows)])
+            some = away[: len(rows)].copy_(rows).sub_(mean)  # mixed dtypes are slow
             total += float(some.square_().sum())
         return total / self.n

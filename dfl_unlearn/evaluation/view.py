@@ -19,7 +19,7 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.peer_names import peer_labels
-from dfl_unlearn._core.progress import phase
+from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData, TensorBatch
 from dfl_unlearn.data.subsampled_test_set import (
@@ -330,14 +330,13 @@ class EvaluationView:
         """
         batch = self.rows(name)
         views = [self.at(world) for world in worlds or (self.world,)]
-        with phase(f"{name} set", len(batch), unit="samples") as progress:
-            for rows in row_blocks(len(batch), self.n, self.data.num_classes):
-                given = [view._predictions(name, batch, rows) for view in views]
-                progress.done = rows.stop
-                if rows == slice(0, len(batch)):
-                    yield batch, given
-                else:
-                    yield TensorBatch(batch.inputs[rows], batch.labels[rows]), given
+        blocks = list(row_blocks(len(batch), self.n, self.data.num_classes))
+        for rows in counted(blocks, f"{name} set", "blocks"):
+            given = [view._predictions(name, batch, rows) for view in views]
+            if len(blocks) == 1:
+                yield batch, given
+            else:
+                yield TensorBatch(batch.inputs[rows], batch.labels[rows]), given
 
     def predictions(self, batch: TensorBatch) -> Iterator[tuple[slice, Tensor]]:
         """Yield all peers' predictions on any samples, in blocks.

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.callbacks import DelayedStatusWriter
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
@@ -211,7 +211,7 @@ def compare(
     more = (metrics,) if isinstance(metrics, str) else tuple(metrics)
     for name in more:
         registered.get(name)
-    execution = ExecutionConfig(progress=True) if execution is None else execution
+    execution = ExecutionConfig() if execution is None else execution
     validate.of_type(ExecutionConfig, execution=execution)
     validate.of_type(bool, reference=reference)
     one = asked[0].numbered(run.topology.labels).resolve(run.data)
@@ -219,15 +219,16 @@ def compare(
     parts = run.topology, run.model, run.data.num_classes
     for protocol in chosen:
         check_before_training(run.config, one, protocol, label_of(protocol), *parts)
-    outcomes, refusals = try_protocols_on_requests(
-        run,
-        [one],
-        chosen,
-        reference=reference,
-        execution=execution,
-        tell=DelayedStatusWriter() if execution.progress else lambda line: None,
-        keep=False,
-    )
+    with showing_progress(execution.progress), phase("comparing"):
+        outcomes, refusals = try_protocols_on_requests(
+            run,
+            [one],
+            chosen,
+            reference=reference,
+            execution=execution,
+            tell=lambda line: None,
+            keep=False,
+        )
     if not outcomes:
         raise refusals[0].error
     return ProtocolComparison(

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.callbacks import showing_progress
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError, NumericalError, RefusedError

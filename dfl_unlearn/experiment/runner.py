@@ -14,6 +14,7 @@ from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.curve_samples import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import (
     ESTIMATED,
     scoring_numerics_entries,
@@ -235,8 +236,7 @@ def _run_missing_stages(
             tell=tell,
             index=index,
         )
-    with phase("evaluating"):
-        tables = evaluate_outcomes(outcomes, experiment.evaluation.metrics)
+    tables = evaluate_outcomes(outcomes, experiment.evaluation.metrics)
     if experiment.report.figures or experiment.report.html:
         tell("writing figures and the HTML report")
     with phase("writing results"):
@@ -277,8 +277,11 @@ def _train_or_resume(
     rows = experiment.training.evaluate_rows
     if rows and (part := describe_test_subset(len(data.test), data.n, rows)):
         tell(f"during training, peers are {part}")
-    elif few := scoring_numerics_entries(data, experiment.training).get(ESTIMATED):
+    scoring = scoring_numerics_entries(data, experiment.training)
+    if few := scoring.get(ESTIMATED):
         tell(f"during training, scores are estimated from {few} test samples")
+    if few := scoring.get(CURVE):
+        tell(f"before the last round, peers are measured on {few:,} test samples")
     return run_training(plan, callbacks, folder.root)
 
 

@@ -7,6 +7,7 @@ import numpy as np
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
@@ -27,6 +28,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
 )
 
 
+@phase("unlearning")
 def forget(
     model: LanguageModel,
     params: Tensor,

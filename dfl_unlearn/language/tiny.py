@@ -18,6 +18,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LanguageModel
@@ -217,6 +218,7 @@ def untrained(
     return LanguageModel(cast(Any, network), Encoder(tokens), texts)
 
 
+@phase("training")
 def trained_model(
     texts: tuple[QAPair, ...],
     spec: TinySpec | None = None,

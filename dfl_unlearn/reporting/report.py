@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from dfl_unlearn._core.files.atomic_write import write_file, writing
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.reporting.html.flower_app import app_page
@@ -31,6 +32,7 @@ Source = (
 )
 
 
+@phase("writing the report")
 def write_report(
     source: Source, path: str | Path, *, also: Iterable[Example] = ()
 ) -> Path:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.callbacks import Callback, notify_callbacks
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
@@ -98,8 +99,7 @@ def simulate(
             ``models.as_model.as_model``.
         config: All settings that affect results. None selects rounds and learning rates
             that converge for this kind of model; see ``converging``.
-        execution: Settings that affect only speed and display. If both this and
-            ``config`` are None, long training reports its progress on standard error.
+        execution: Settings that affect only speed and display.
         callbacks: Called after each round; see ``engine.callbacks``.
         folder: A new or empty folder to store the run in, or None. A stored run that is
             interrupted at any round can be continued with ``resume``.
@@ -124,7 +124,7 @@ def simulate(
         (4, 33)
     """
     if execution is None:
-        execution = ExecutionConfig(progress=config is None)
+        execution = ExecutionConfig()
     validate.of_type(
         PeerData,
         why="e.g. PeerData.load('digits', peers=8), or PeerData.from_datasets([...])",
@@ -145,8 +145,9 @@ def simulate(
                 )
     validate.of_type(ExecutionConfig, execution=execution)
     inputs, stored = (topology, data, model, config, execution), folder is not None
-    plan = plan_training(*inputs, stored=stored, rounds=rounds, seed=seed)
-    return run_training(plan, callbacks, folder)
+    with showing_progress(execution.progress), phase("training"):
+        plan = plan_training(*inputs, stored=stored, rounds=rounds, seed=seed)
+        return run_training(plan, callbacks, folder)
 
 
 def resume(
@@ -203,7 +204,7 @@ def resume(
     if rounds is not None:
         validate.integer(rounds=rounds, at_least=1, at_most=10_000_000)
     kept = RunFolder(folder)
-    with kept.locked():
+    with kept.locked(), showing_progress(execution.progress), phase("training"):
         run = open_for_resuming(
             kept, rounds=rounds, config=config, data=data, model=model
         )

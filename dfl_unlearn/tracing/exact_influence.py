@@ -43,6 +43,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig
@@ -98,6 +99,7 @@ _MEASURABLE = 2e10  # the same for leave_out, used where no other mode applies
 _AUTOGRAD = 10  # approximate slowdown of a model without closed forms
 
 
+@phase("tracing influence")
 def track_influence(
     run: TrainedRun,
     what: ForgetRequest | int,
@@ -263,6 +265,7 @@ def _states_from(replay: Replay, start: PeerState, rounds: int) -> Iterator[Peer
     yield from replay.states(start, rounds)
 
 
+@phase("tracing influence")
 def best_influence(run: TrainedRun, source: int) -> InfluenceTrace:
     """Return the most accurate affordable trace of a peer's influence.
 
@@ -340,6 +343,7 @@ class SourceInfluence:
     functional: str
 
 
+@phase("tracing influence")
 def who_influenced(
     run: TrainedRun,
     peer: int,
@@ -406,7 +410,8 @@ def _attribute_by_adjoint(
     change = recursion.start(replay.initial)
     change.params[peer] = v
     credit = np.zeros(replay.run.data.n)
-    for begin, end in reversed(list(pairwise(marks))):
+    spans = list(pairwise(marks))[::-1]
+    for begin, end in counted(spans, "backward pass", "segments"):
         states = list(_states_from(replay, begin, end.round - begin.round))
         for before, after in reversed(list(pairwise(states))):
             change = recursion.backward(before.round, before, after, change, credit)
@@ -419,7 +424,8 @@ def _attribute_by_forward_replays(
 ) -> NDArray[np.float64]:
     """Return every source's value from one forward replay per source."""
     credit = np.zeros(replay.run.data.n)
-    for source in replay.run.topology.members.tolist():
+    sources = replay.run.topology.members.tolist()
+    for source in counted(sources, "tracing influence", "peers"):
         trace = _exact_trace(
             replay, TracedSamples(replay.run, source), replay.rounds, True
         )

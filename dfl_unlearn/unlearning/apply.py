@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -81,6 +82,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
+@phase("unlearning")
 def unlearn(
     run: TrainedRun,
     request: ForgetRequest | Sequence[ForgetRequest],
@@ -315,7 +317,7 @@ class _UnlearningAttempt:
             # They contain the forget set, and this protocol would not reduce them.
             run = replace(run, personal=without_curvature_statistics(run.personal))
         began = read_work_clock()
-        with limited_threads(run.config.threads):
+        with limited_threads(run.config.threads), phase(label_of(protocol)):
             outcome = protocol.unlearn(run, self.request, self.run.rng)
         cost = replace(outcome.cost, wall_seconds=read_work_clock() - began)
         outcome.ledger.attempt = None  # later manual entries are not its releases

@@ -294,12 +294,11 @@ def test_a_lost_class_does_not_hide_short_training():
     assert "had not converged" in found.notes[0]
 
 
-def test_a_condition_is_named_and_retraining_tells_its_rounds(monkeypatch, capsys):
+def test_a_condition_is_named_and_retraining_tells_its_rounds(slow_phases, capsys):
     own = simulate("ring", DIGITS, torch.nn.Linear(64, 10), rounds=3)
-    monkeypatch.setattr("dfl_unlearn.engine.callbacks.QUIET_SECONDS", 0)
     notes = compare(own, PEER, "retrain").notes
     assert any(n.startswith("Conditional") and "no_data" in n for n in notes), notes
-    assert "retraining: round 1 of 3" in capsys.readouterr().err
+    assert "retraining: 1 of 3 rounds" in capsys.readouterr().err
 
 
 @pytest.mark.long

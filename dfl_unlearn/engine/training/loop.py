@@ -13,6 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import Backend, peek_state
@@ -22,7 +23,6 @@ from dfl_unlearn.engine.callbacks import (
     Callback,
     ProgressLog,
     notify_callbacks,
-    progress_is_shown,
 )
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.events.backend import EventBackend, make_local_backend
@@ -136,11 +136,12 @@ def train(
     rows = [] if start is None else list(start.rows)
     seen = FaultCounter() if start is None else FaultCounter.of(start.faults)
     backend = _select_backend(config, execution)
-    shown = execution.progress or progress_is_shown()
-    progress = ProgressLog(config.rounds, label=label) if shown else None
-    hooks = [*callbacks, *([progress] if progress else [])]
+    with showing_progress(execution.progress):
+        progress = ProgressLog(config.rounds, label=label, done=first.round)
+    hooks = [*callbacks, progress]
     try:
         with (
+            showing_progress(execution.progress),
             checkpointer.add_resume_hints_to_errors(),
             limited_threads(named.blas_threads),
         ):
@@ -216,8 +217,7 @@ def train(
                 record = replace(record, training_residual=residual)
     finally:
         backend.close()
-        if progress is not None:
-            progress.close()
+        progress.close()
     history = rows_to_history(rows)
     run = TrainedRun(
         topology=topology,

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file, writing
+from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots.formats import FORMATS, Format, Size
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 
 
+@phase("drawing")
 def plot(
     source: Any,
     name: str | None = None,
@@ -91,6 +93,7 @@ def draw(name: str, view: "ResultsView") -> "PaperFigure":
     return filled(lambda figure: entry(view, figure))
 
 
+@phase("drawing")
 def save_figures(
     view: "ResultsView",
     folder: str | Path,
@@ -132,7 +135,8 @@ def save_figures(
     with writing(folder):
         folder.mkdir(parents=True, exist_ok=True)
     written = []
-    for name in plots.names() if names == "all" else names:
+    chosen = list(plots.names() if names == "all" else names)
+    for name in counted(chosen, "drawing", "figures"):
         try:
             figure = draw(name, view)
         except MissingInputError as error:

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file, writing
+from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import GREY
 from dfl_unlearn.reporting.plots.influence import trace_title
@@ -46,6 +47,7 @@ _SHORTEST = 0.02  # seconds per frame; viewers slow down shorter frames
 _FIRST, _LAST = 3.0, 6.0  # relative durations of the first and last frame
 
 
+@phase("animating")
 def animate(
     source: Any,
     path: str | Path,
@@ -244,7 +246,7 @@ def _render_frames(
     when, where = (figure.text(x, top, "", color=GREY) for x in (MARGIN / width, 0.22))
     look: Any = {"inches": (0.94 * width, (top - 0.17) * height), "named": True}
     canvas: Any = figure.canvas
-    for row in rows:
+    for row in counted(rows, "animating", "frames"):
         axes.clear()
         draw_topology_with_influence(
             axes, topology, places, shares[row], norm, trace.source, **look

@@ -17,6 +17,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.training.loop import initial_params, samples_per_round
 from dfl_unlearn.engine.training.protocol_timer import untimed
 from dfl_unlearn.models.curvature.block_fisher import BlockFisher, single_block
@@ -262,7 +263,7 @@ def _accuracy_drop_note(model: FlatModel, models: Tensor, retained: PeerData) ->
     counted = torch.isin(test.labels, classes)
     if not counted.any():
         return ""
-    logits = model.predict_all(models, test.inputs[counted])
+    logits = Predictor(model, models)(test.inputs[counted])
     correct = classes[logits[..., classes].argmax(-1)] == test.labels[counted]
     before, after = correct.double().mean(1).tolist()
     lost = before - after > _TOLERATED_DROP
