@@ -130,6 +130,6 @@ def _strictly_equal(one: Any, other: Any) -> bool:
 
 @cache
 def _first_release_fields() -> Mapping[str, frozenset[str]]:
-    """Return the field names of version 0.1.0, by class or by registry entry."""
+    """Return the field names of its first release, by class or by registry entry."""
     text = Path(__file__).with_name("fields.json").read_text("utf-8")
     return {name: frozenset(known.split()) for name, known in json.loads(text).items()}

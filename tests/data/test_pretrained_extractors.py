@@ -203,3 +203,17 @@ def test_weights_on_record_are_those_of_the_hub(known):
         pretraining_assumptions.PUBLISHED[hub_model_lookup.model_digests(folder)[0]]
         == known
     )
+
+
+def test_bfloat16_is_close_and_a_run_folder_extracts_with_it_again(vit, bert, tmp_path):
+    digits = PeerData.load("digits", peers=3)
+    for raw, folder in ((messages(), bert), (DATA, vit)):
+        full, reduced = (
+            raw.with_features(folder, precision=each, centre=False).store.inputs
+            for each in ("full", "bfloat16")
+        )
+        assert 0 < (full - reduced).norm(dim=1).max() < 0.02
+    data = digits.with_features(vit, pixels=8, precision="bfloat16", batch_size=64)
+    simulate("ring", data, "head", rounds=1, folder=tmp_path / "run")
+    shutil.rmtree(features_folder())
+    assert load_run(tmp_path / "run").data.fingerprint() == data.fingerprint()

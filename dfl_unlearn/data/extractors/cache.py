@@ -30,9 +30,10 @@ def features_folder() -> Path:
 
 
 def feature_cache_key(options: FeatureOptions, *parts: str) -> str:
-    """Return a hash of the parts that identify a model and of its preprocessing."""
+    """Return a hash of the parts that identify a model, and of the options it uses."""
     scales = [[float(x) for x in each or ()] for each in (options.mean, options.std)]
-    told = (_VERSION, parts, int(options.pixels or 0), scales)
+    rounding = (f"{name}={value}" for name, value in options.rounding().items())
+    told = (_VERSION, parts, int(options.pixels or 0), scales, *rounding)
     return sha256(repr(told).encode()).hexdigest()
 
 

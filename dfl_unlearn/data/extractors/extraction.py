@@ -5,11 +5,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import sha256
+from itertools import zip_longest
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from dfl_unlearn._core.bfloat16 import Bfloat16Mode, warn_if_emulated
 from dfl_unlearn.data.extractors.cache import FeatureCache
 from dfl_unlearn.data.extractors.interface import (
     Extractor,
@@ -19,10 +21,13 @@ from dfl_unlearn.data.extractors.interface import (
     summarize_error,
 )
 from dfl_unlearn.data.formats.document_bytes_and_dates import PADDING
-from dfl_unlearn.errors import DataError, DflUnlearnError
+from dfl_unlearn.errors import DataError, DflUnlearnError, InvalidArgumentError
 
 _KEPT_EVERY = 256  # samples between cache writes; a killed process loses these
 _LINE_SECONDS = 30.0
+
+Slots = Mapping[int, bytes]
+"""One batch, as position -> sample hash; the other positions are padding."""
 
 
 def extract_features(
@@ -33,6 +38,7 @@ def extract_features(
     texts: bool,
 ) -> list[Tensor]:
     """Return float32 features ``(R, K)`` of each part; the first must not be empty."""
+    size = _batch_size(extractor, options, texts)
     keys = [sample_hashes(part, texts) for part in parts]
     cache = FeatureCache(extractor.key if options.cache else None)
     known = cache.read({key for each in keys for key in each})
@@ -43,20 +49,89 @@ def extract_features(
                 missing.setdefault((part.dtype, *part.shape[1:]), {})[key] = part[row]
     if missing:
         network, total = extractor.load(), sum(map(len, missing.values()))
-        small = options.device == "cpu" and not extractor.drawn
-        size = options.batch_size or (8 if small else 128)
+        arrange = _batches_in_order
+        if options.precision == "bfloat16":
+            network = _in_bfloat16(network, options.torch_device())
+            arrange = _batches_by_content
         shown = options.progress and not extractor.drawn
         with _progress_callback(
             f"features of {extractor.name}", total, shown
         ) as advance:
             for rows in missing.values():
-                known |= _compute_and_cache(network, rows, size, cache, advance)
+                batches = arrange(list(rows), size)
+                known |= _compute_and_cache(
+                    network, rows, batches, size, cache, advance
+                )
     width = len(known[keys[0][0]]) // 4
     joined = (bytearray().join(known[key] for key in each) for each in keys)
     return [
         torch.from_numpy(np.frombuffer(each, np.float32).reshape(-1, width))
         for each in joined
     ]
+
+
+def _batch_size(extractor: Extractor, options: FeatureOptions, texts: bool) -> int:
+    """Return the samples per forward pass, rejecting what bfloat16 does not support."""
+    if options.precision == "bfloat16" and extractor.drawn:
+        raise InvalidArgumentError(
+            "precision: must be 'full' for random features, which are computed in "
+            "float64, got 'bfloat16'; leave it out"
+        )
+    if options.precision == "bfloat16" and texts:
+        if options.batch_size not in (None, 1):
+            raise InvalidArgumentError(
+                "batch_size: must be 1 for texts with precision='bfloat16', because "
+                f"padding to other texts changes rounding, got {options.batch_size}; "
+                "leave it out"
+            )
+        return 1
+    small = options.device == "cpu" and not extractor.drawn
+    return options.batch_size or (8 if small else 128)
+
+
+def _in_bfloat16(network: Network, device: torch.device) -> Network:
+    """Return the network in mixed precision; it raises if that has no effect."""
+    warn_if_emulated(device)
+    mode = Bfloat16Mode(device, frozen=True)
+
+    def reduced(rows: Tensor) -> Tensor:
+        try:
+            with mode.enabled():
+                found = network(rows)
+        except DflUnlearnError:
+            raise
+        except Exception as error:
+            raise DataError(
+                f"extractor: must take inputs of shape {tuple(rows.shape[1:])} with "
+                f"precision='bfloat16', got {summarize_error(error)}; use "
+                "precision='full'"
+            ) from error
+        if not mode.used:
+            raise InvalidArgumentError(
+                "precision: must be 'full' for an extractor without float32 matrix "
+                "products or convolutions in torch, got 'bfloat16'; leave it out"
+            )
+        return found
+
+    return reduced
+
+
+def _batches_in_order(keys: Sequence[bytes], size: int) -> Iterator[Slots]:
+    for begin in range(0, len(keys), size):
+        yield dict(enumerate(keys[begin : begin + size]))
+
+
+def _batches_by_content(keys: Sequence[bytes], size: int) -> Iterator[Slots]:
+    """Yield batches in which a sample's position depends only on its own hash.
+
+    Vectorized code may round differently at different positions. In bfloat16 that would
+    visibly change a sample's features when other samples are added or removed.
+    """
+    queues: list[list[bytes]] = [[] for _ in range(size)]
+    for key in keys:
+        queues[int.from_bytes(key[:8]) % size].append(key)
+    for taken in zip_longest(*queues):
+        yield {slot: key for slot, key in enumerate(taken) if key is not None}
 
 
 def extract_batch_features(network: Network, rows: Tensor) -> Tensor:
@@ -85,26 +160,27 @@ def extract_batch_features(network: Network, rows: Tensor) -> Tensor:
 def _compute_and_cache(
     network: Network,
     rows: Mapping[bytes, Tensor],
+    batches: Iterator[Slots],
     size: int,
     cache: FeatureCache,
     advance: Callable[[int], None],
 ) -> dict[bytes, bytes]:
     """Compute features keyed by sample hash, caching them along the way."""
-    keys = list(rows)
     found: dict[bytes, bytes] = {}
     waiting: dict[bytes, bytes] = {}
     try:
-        for begin in range(0, len(keys), size):
-            taken = keys[begin : begin + size]
+        for slots in batches:
+            taken = list(slots.values())
             # Pad to a full batch: rounding in a matrix product can depend on its size.
-            batch = torch.stack([rows[taken[k % len(taken)]] for k in range(size)])
+            padded = (slots.get(k, taken[k % len(taken)]) for k in range(size))
+            batch = torch.stack([rows[key] for key in padded])
             features = extract_batch_features(network, batch)
-            if begin == 0:
-                last = len(taken) - 1
+            if not found:
+                last = max(slots)
                 alone = extract_batch_features(network, batch[[last] * size])
-                check_batch_independence(features[last], alone[0], last)
-            for key, row in zip(taken, features.numpy(), strict=False):
-                found[key] = waiting[key] = row.tobytes()
+                check_batch_independence(features[last], alone[last], last)
+            for slot, key in slots.items():
+                found[key] = waiting[key] = features[slot].numpy().tobytes()
             if len(waiting) >= _KEPT_EVERY:
                 cache.write(waiting)
                 waiting.clear()

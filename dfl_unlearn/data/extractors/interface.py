@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.bfloat16 import Precision
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 
 Saw = Literal["older_data", "other_data", "these_data"]
@@ -43,6 +44,9 @@ class FeatureOptions:
             are any: ``public``, or else test samples that cannot belong to a peer.
         whiten: Number of principal components of the public samples to keep, each
             scaled to the same variance; None disables whitening.
+        precision: ``bfloat16`` runs the extractor's matrix products and convolutions
+            in that type, which is faster on processors with bfloat16 instructions.
+            Features are scaled in float64 either way, so guarantees are unaffected.
         batch_size: Samples per forward pass; None is 8, or 128 on a GPU.
         device: Device that runs the extractor, e.g. ``cuda``.
         cache: Whether to cache features in the user's cache folder.
@@ -65,6 +69,7 @@ class FeatureOptions:
     saw: Saw | None = None
     centre: bool | None = None
     whiten: int | None = None
+    precision: Precision = "full"
     batch_size: int | None = None
     device: str = "cpu"
     cache: bool = True
@@ -75,6 +80,7 @@ class FeatureOptions:
         validate.of_type(str, use=self.use, device=self.device)
         validate.of_type(bool, cache=self.cache, progress=self.progress)
         validate.one_of((None, *get_args(Saw)), saw=self.saw)
+        validate.one_of(get_args(Precision), precision=self.precision)
         validate.of_type(str, **self._specified_options("revision"))
         validate.of_type(bool, **self._specified_options("centre"))
         validate.integer(at_least=1, at_most=2048, **self._specified_options("pixels"))
@@ -117,12 +123,19 @@ class FeatureOptions:
 
     def recipe(self) -> dict[str, Any]:
         """Return the options that a run folder stores to recompute the features."""
-        names = (f.name for f in fields(self) if f.name not in _NO_RESULT)
+        omitted = (*_NO_RESULT, "precision")
+        names = (f.name for f in fields(self) if f.name not in omitted)
         found = {
             name: list(value) if isinstance(value, tuple) else value
             for name, value in self._specified_options(*names).items()
-        }
+        } | self.rounding()
         return found if self.cache else {**found, "cache": False}
+
+    def rounding(self) -> dict[str, Any]:
+        """Return the options that determine bfloat16 rounding; none without it."""
+        if self.precision == "full":
+            return {}
+        return self._specified_options("precision", "batch_size")
 
     def torch_device(self) -> torch.device:
         """Return the device after checking that it is usable."""

@@ -81,6 +81,8 @@ def replace_with_features(
     extractor = _select_extractor(data, options, own)
     if options.pixels is not None:
         extractor = replace(extractor, name=f"{extractor.name}, {options.pixels} px")
+    if options.precision != "full":
+        extractor = replace(extractor, name=f"{extractor.name}, {options.precision}")
     assumption = extractor_assumption(extractor, options.saw, data.oldest)
     if public is not None:
         assumption = _assume_public_centring(assumption, "user-supplied samples")
