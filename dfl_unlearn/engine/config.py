@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.bfloat16 import Precision
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.engine.failures.byzantine import MessageAttack
@@ -270,6 +271,11 @@ class SimulationConfig:
         record: Quantities to record during training.
         common_init: Whether all peers start from the same parameters.
         dtype: Floating-point type of training.
+        precision: ``bfloat16`` runs the matrix products and convolutions of local steps
+            in that type, which speeds up large neural networks on processors with
+            bfloat16 instructions. Parameters, updates, messages and evaluation stay in
+            float32. Exact influence and guarantees that analyse the training steps do
+            not cover such a run; see docs/kernels.md.
         device: Device of the peers' parameters: ``cpu``, ``cuda`` or ``cuda:<k>``. All
             use the same batches, and results agree up to floating-point precision.
         block_peers: Peers per unit of work; part of the run's identity.
@@ -319,6 +325,7 @@ class SimulationConfig:
     record: RecordPlan = field(default_factory=RecordPlan)
     common_init: bool = True
     dtype: Literal["float32", "float64"] = "float32"
+    precision: Precision = "full"
     device: str = "cpu"
     block_peers: int = 16
     chunk_peers: int | Literal["auto"] = "auto"
@@ -347,6 +354,7 @@ class SimulationConfig:
         validate.of_type(RecordPlan, record=self.record)
         validate.of_type(bool, common_init=self.common_init)
         validate.one_of(("float32", "float64"), dtype=self.dtype)
+        validate.one_of(get_args(Precision), precision=self.precision)
         validate.of_type(str, device=self.device)
         if not re.fullmatch(r"cpu|cuda(:[0-9]{1,3})?", self.device):
             raise InvalidArgumentError(
@@ -367,6 +375,8 @@ class SimulationConfig:
         validate.of_type(NetworkClock, clock=self.clock)
         self.local.check(self)
         self.trainer.check(self)
+        if self.precision == "bfloat16":
+            _check_bfloat16(self)
         if self.patience is not None:
             _check_early_stopping(self)
         validate.of_type(tuple, why='e.g. ("head",)', local_layers=self.local_layers)
@@ -426,6 +436,31 @@ class SimulationConfig:
     def item_size(self) -> int:
         """Bytes per number of ``dtype``."""
         return 8 if self.dtype == "float64" else 4
+
+
+def _check_bfloat16(config: SimulationConfig) -> None:
+    """Reject settings whose local steps cannot run in bfloat16."""
+    by_autograd = config.kernel in ("auto", "probe", "loop", "channels-last")
+    for applies, setting, remedy in (
+        (
+            config.dtype != "float32",
+            f"dtype={config.dtype!r}",
+            "use dtype='float32', or for a head on frozen features give precision to "
+            "the extractor instead",
+        ),
+        (config.private is not None, "private training", "leave precision out"),
+        (config.clip_norm is not None, "per-sample clipping", "leave one of them out"),
+        (not config.local.known, "local steps in external code", "use autocast there"),
+        (
+            not by_autograd,
+            f"kernel={config.kernel!r}",
+            "use kernel 'auto', 'loop' or 'channels-last'",
+        ),
+    ):
+        if applies:
+            raise InvalidArgumentError(
+                f"precision: must be 'full' with {setting}, got 'bfloat16'; {remedy}"
+            )
 
 
 def _check_early_stopping(config: SimulationConfig) -> None:

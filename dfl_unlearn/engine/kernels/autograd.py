@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.func import functional_call, grad_and_value, vmap
 
 from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.bfloat16 import Bfloat16Mode
 from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.interface import (
@@ -20,6 +21,7 @@ from dfl_unlearn.engine.kernels.interface import (
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.float64_support import DtypeAdapter
+from dfl_unlearn.models.modules.single_output import extract_logits
 from dfl_unlearn.models.modules.vmap_dropout import (
     PerPeerDropoutMode,
     batched_training_mode,
@@ -44,8 +46,11 @@ class ModuleGradient:
     of a small model's step.
     """
 
-    def __init__(self, model: FlatModel, like: Tensor) -> None:
-        """Copy the module; constants are shared."""
+    def __init__(
+        self, model: FlatModel, like: Tensor, *, reduced: Bfloat16Mode | None = None
+    ) -> None:
+        """Copy the module, sharing constants; ``reduced`` enables mixed precision."""
+        self._reduced = reduced
         self._model = model
         self._module = model.standalone(like)
         self._parameters = list(self._module.parameters())
@@ -60,8 +65,14 @@ class ModuleGradient:
             for parameter, part in zip(self._parameters, parts, strict=True):
                 parameter.data = part
             self._row = row
+        if self._reduced is None:
+            outputs = self._outputs(x)
+        else:
+            with self._reduced.enabled():
+                outputs = self._outputs(x)
+            outputs = extract_logits(outputs).to(row.dtype)
         # Passing the weights to grad would import SymPy, which takes half a second.
-        loss = self._model.module_losses(self._outputs(x), y) @ weights
+        loss = self._model.module_losses(outputs, y) @ weights
         found = torch.autograd.grad(loss, self._parameters, materialize_grads=True)
         torch.cat([part.reshape(-1) for part in found], out=out)
         return loss.detach()

@@ -17,9 +17,11 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.bfloat16 import is_emulated, warn_if_emulated
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
+from dfl_unlearn.engine.device import device_of
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.compiler import IN_C, is_library_available, load_library
@@ -27,6 +29,7 @@ from dfl_unlearn.engine.kernels.ghost_clipping import benefits_from_ghost_clippi
 from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.engine.kernels.loops.gradient_check import (
     LOOPS,
+    check_bfloat16_step,
     kernel_speeds_up_a_layer,
 )
 from dfl_unlearn.engine.kernels.loops.recurrent import supported_lstm_layers
@@ -73,7 +76,19 @@ def with_auto_kernel_resolved(
             name = _find_faster_kernel(data, model, config, name) or name
         elif _is_kernel_available(recorded, model, config):
             name = recorded
+    if config.precision == "bfloat16":
+        if recorded is None:
+            check_bfloat16_step(name, data, model)
+        warn_if_emulated(device_of(config))
     return replace(config, kernel=cast(KernelName, name))
+
+
+def describe_precision(config: SimulationConfig) -> dict[str, str]:
+    """Return the entry of a run's arithmetic for reduced precision, if it has any."""
+    if config.precision == "full":
+        return {}
+    emulated = ", emulated" if is_emulated(device_of(config)) else ""
+    return {"precision": config.precision + emulated}
 
 
 def _is_kernel_available(name: str, model: FlatModel, config: SimulationConfig) -> bool:
@@ -89,9 +104,17 @@ def requested_or_default_kernel(model: FlatModel, config: SimulationConfig) -> s
       convolutions with max-pooling followed by such layers, ``ghost`` for larger models
       with any convolutions under clipping, and otherwise ``loop``. On a GPU it is
       ``stacked`` or ``vmap``. ``probe`` acts as ``auto`` until
-      ``engine.training.kernel_timing`` has measured.
+      ``engine.training.kernel_timing`` has measured. In bfloat16 it is ``loop``.
     """
     name = "auto" if config.kernel == "probe" else config.kernel
+    if config.precision == "bfloat16":
+        if model.convex:
+            raise UnsupportedModelError(
+                "precision: must be 'full' for a convex model, whose certificates "
+                "need accurate gradients, got 'bfloat16'; leave it out, or for a head "
+                "on frozen features give it to with_features"
+            )
+        name = "loop" if name == "auto" else name
     unfit = _ghost_unsupported_reason(model, config)
     if name == "ghost" and unfit:
         raise InvalidArgumentError(
@@ -194,6 +217,12 @@ def _find_faster_kernel(
     data: PeerData, model: FlatModel, config: SimulationConfig, usual: str
 ) -> str | None:
     """Return a kernel faster than the default if rounds are large, else None."""
+    if config.precision == "bfloat16":  # its convolutions are fastest in this format
+        name = "channels-last"
+        applies = config.device == "cpu" and _has_conv2d(model)
+        return (
+            name if applies and _passes_trial(name, data, model, or_idle=True) else None
+        )
     if config.device != "cpu" or not config.local.known or model.size > _LARGEST:
         return None
     steps = config.local.per_round(data.sizes)
@@ -253,9 +282,12 @@ def _find_faster_loop_kernel(
     return ""
 
 
-def _passes_trial(name: str, data: PeerData, model: FlatModel) -> bool:
+def _passes_trial(
+    name: str, data: PeerData, model: FlatModel, *, or_idle: bool = False
+) -> bool:
+    """Return whether a kernel is correct and, unless ``or_idle``, speeds up a layer."""
     try:
-        return kernel_speeds_up_a_layer(name, data, model)
+        return kernel_speeds_up_a_layer(name, data, model) or or_idle
     except UnsupportedModelError as error:
         _log.debug("kernel %s: not for this model (%s)", name, error)
         return False

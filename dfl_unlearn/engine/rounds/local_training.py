@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs, index_to_slice
+from dfl_unlearn._core.bfloat16 import Bfloat16Mode
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.device import device_of, to_device
@@ -329,7 +330,9 @@ class LocalWork:
             gradient = ConvolutionGradient(model.convolutions, dtype)
         else:
             like = torch.empty(0, dtype=dtype, device=device)
-            gradient = LOOPS.get(self.kernel_name, ModuleGradient)(model, like)
+            reduced = None if self.config.precision == "full" else Bfloat16Mode(device)
+            kind = LOOPS.get(self.kernel_name, ModuleGradient)
+            gradient = kind(model, like, reduced=reduced)
         return LoopedKernel(gradient, rule, inputs=inputs, labels=labels, dtype=dtype)
 
     def chunks(self) -> list[list[NDArray[np.int64]]]:

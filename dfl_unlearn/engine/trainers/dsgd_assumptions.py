@@ -20,7 +20,15 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import TopologySchedule
 
 Gap = Literal[
-    "trainer", "tracker", "noise", "steps", "updates", "lies", "weights", "averaging"
+    "trainer",
+    "tracker",
+    "noise",
+    "steps",
+    "rounding",
+    "updates",
+    "lies",
+    "weights",
+    "averaging",
 ]
 """The ways in which training can deviate from D-SGD; see ``deviations_from_dsgd``."""
 
@@ -66,6 +74,8 @@ def deviations_from_dsgd(
         found[_RELATIVES.get(kind, "trainer")] = f"trainer {name}"
     if not config.local.known:
         found["steps"] = "local steps run by external code"
+    if config.precision != "full":  # the rounding of gradients has no known bound
+        found["rounding"] = f"precision={config.precision!r}"
     if config.peer_weighting not in ("uniform", "size"):
         found["updates"] = f"peer_weighting={config.peer_weighting!r}"
     if byzantine_peers(config):

@@ -5,6 +5,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.bfloat16 import Bfloat16Mode
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ModuleGradient
 from dfl_unlearn.engine.kernels.interface import StepRule
@@ -42,11 +43,7 @@ def kernel_speeds_up_a_layer(name: str, data: PeerData, model: FlatModel) -> boo
     Raises:
         UnsupportedModelError: If the step fails or differs from that of ``loop``.
     """
-    x = data.store.inputs[:1]
-    x = as_float_inputs(x.new_zeros((_ROWS, *x.shape[1:])), torch.float32)
-    if x.is_floating_point():
-        x.uniform_(generator=RngTree(0).torch("init"))
-    y, row = data.store.labels.new_zeros(_ROWS), model.init(RngTree(0)).float()
+    row, x, y = _trial_inputs(data, model)
     try:
         if name == "vmap":
             other, gains = _vmap_gradient(model, row, x, y), True
@@ -77,6 +74,33 @@ def kernel_speeds_up_a_layer(name: str, data: PeerData, model: FlatModel) -> boo
             f"does not{_CAUSES.get(name, '')}; use auto"
         )
     return gains
+
+
+def check_bfloat16_step(name: str, data: PeerData, model: FlatModel) -> None:
+    """Reject a model whose trial step fails in bfloat16, or never uses that type."""
+    row, x, y = _trial_inputs(data, model)
+    mode = Bfloat16Mode(row.device)
+    try:
+        _gradient(LOOPS.get(name, ModuleGradient)(model, row, reduced=mode), row, x, y)
+    except Exception as error:  # from the user's module
+        raise UnsupportedModelError(
+            "precision: must pass a step on synthetic samples, got 'bfloat16', with "
+            f"which the module raises {validate.safe_repr(error)}; use 'full'"
+        ) from error
+    if not mode.used:
+        raise UnsupportedModelError(
+            "precision: must be 'full' for a model that has no matrix products or "
+            "convolutions under autocast, got 'bfloat16'; leave it out"
+        )
+
+
+def _trial_inputs(data: PeerData, model: FlatModel) -> tuple[Tensor, Tensor, Tensor]:
+    """Return parameters, inputs and labels that depend on no peer's samples."""
+    x = data.store.inputs[:1]
+    x = as_float_inputs(x.new_zeros((_ROWS, *x.shape[1:])), torch.float32)
+    if x.is_floating_point():
+        x.uniform_(generator=RngTree(0).torch("init"))
+    return model.init(RngTree(0)).float(), x, data.store.labels.new_zeros(_ROWS)
 
 
 def _gradient(step: ModuleGradient, row: Tensor, x: Tensor, y: Tensor) -> Tensor:
