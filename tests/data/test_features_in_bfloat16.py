@@ -89,6 +89,8 @@ def test_features_ignore_other_samples_even_if_rounding_depends_on_position():
     def uneven(x):
         return layer(x).float() + 0.01 * torch.arange(len(x))[:, None]
 
+    with pytest.raises(DataError, match="from that sample alone"):
+        features(uneven, precision="full")  # there, other samples decide the position
     everything = features(uneven).store.inputs
     for rows in (slice(3, None), slice(None, None, 7), torch.arange(49, 0, -1)):
         assert torch.equal(features(uneven, rows).store.inputs, everything[rows])

@@ -49,18 +49,16 @@ def extract_features(
                 missing.setdefault((part.dtype, *part.shape[1:]), {})[key] = part[row]
     if missing:
         network, total = extractor.load(), sum(map(len, missing.values()))
-        arrange = _batches_in_order
-        if options.precision == "bfloat16":
+        reduced = options.precision == "bfloat16"
+        if reduced:
             network = _in_bfloat16(network, options.torch_device())
-            arrange = _batches_by_content
         shown = options.progress and not extractor.drawn
         with _progress_callback(
             f"features of {extractor.name}", total, shown
         ) as advance:
             for rows in missing.values():
-                batches = arrange(list(rows), size)
                 known |= _compute_and_cache(
-                    network, rows, batches, size, cache, advance
+                    network, rows, size, cache, advance, by_content=reduced
                 )
     width = len(known[keys[0][0]]) // 4
     joined = (bytearray().join(known[key] for key in each) for each in keys)
@@ -160,16 +158,18 @@ def extract_batch_features(network: Network, rows: Tensor) -> Tensor:
 def _compute_and_cache(
     network: Network,
     rows: Mapping[bytes, Tensor],
-    batches: Iterator[Slots],
     size: int,
     cache: FeatureCache,
     advance: Callable[[int], None],
+    *,
+    by_content: bool,
 ) -> dict[bytes, bytes]:
     """Compute features keyed by sample hash, caching them along the way."""
+    arrange = _batches_by_content if by_content else _batches_in_order
     found: dict[bytes, bytes] = {}
     waiting: dict[bytes, bytes] = {}
     try:
-        for slots in batches:
+        for slots in arrange(list(rows), size):
             taken = list(slots.values())
             # Pad to a full batch: rounding in a matrix product can depend on its size.
             padded = (slots.get(k, taken[k % len(taken)]) for k in range(size))
@@ -178,7 +178,8 @@ def _compute_and_cache(
             if not found:
                 last = max(slots)
                 alone = extract_batch_features(network, batch[[last] * size])
-                check_batch_independence(features[last], alone[last], last)
+                slot = last if by_content else 0  # where else the sample could be
+                check_batch_independence(features[last], alone[slot], last)
             for slot, key in slots.items():
                 found[key] = waiting[key] = features[slot].numpy().tobytes()
             if len(waiting) >= _KEPT_EVERY:
