@@ -148,7 +148,7 @@ def test_peers_own_test_rows_are_no_public_rows():
     assert status_from_assumptions([centred.extractor]) == "certified_conditional"
 
 
-def test_only_rows_that_are_new_are_computed(capsys):
+def test_only_rows_that_are_new_are_computed(capsys, slow_phases):
     first, rows = work(DIGITS, Counting())
     assert rows >= 1797
     assert "1,797 of 1,797 samples" in capsys.readouterr().err

@@ -1,9 +1,6 @@
 """Batched feature extraction with deduplication, caching and progress output."""
 
-import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from hashlib import sha256
 from itertools import zip_longest
 
@@ -12,6 +9,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core.bfloat16 import Bfloat16Mode, warn_if_emulated
+from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.extractors.cache import FeatureCache
 from dfl_unlearn.data.extractors.interface import (
     Extractor,
@@ -24,7 +22,6 @@ from dfl_unlearn.data.formats.document_bytes_and_dates import PADDING
 from dfl_unlearn.errors import DataError, DflUnlearnError, InvalidArgumentError
 
 _KEPT_EVERY = 256  # samples between cache writes; a killed process loses these
-_LINE_SECONDS = 30.0
 
 Slots = Mapping[int, bytes]
 """One batch, as position -> sample hash; the other positions are padding."""
@@ -52,13 +49,14 @@ def extract_features(
         reduced = options.precision == "bfloat16"
         if reduced:
             network = _in_bfloat16(network, options.torch_device())
-        shown = options.progress and not extractor.drawn
-        with _progress_callback(
-            f"features of {extractor.name}", total, shown
-        ) as advance:
+        label = f"features of {extractor.name}"
+        with (
+            showing_progress(options.progress),
+            phase(label, total, unit="samples") as work,
+        ):
             for rows in missing.values():
                 known |= _compute_and_cache(
-                    network, rows, size, cache, advance, by_content=reduced
+                    network, rows, size, cache, work.advance, by_content=reduced
                 )
     width = len(known[keys[0][0]]) // 4
     joined = (bytearray().join(known[key] for key in each) for each in keys)
@@ -196,33 +194,3 @@ def sample_hashes(part: Tensor, texts: bool) -> list[bytes]:
     kind = b"text|" if texts else f"{part.dtype}{tuple(part.shape[1:])}|".encode()
     padding = PADDING if texts else b""
     return [sha256(kind + x.tobytes().rstrip(padding)).digest() for x in part.numpy()]
-
-
-@contextmanager
-def _progress_callback(
-    label: str, total: int, shown: bool
-) -> Iterator[Callable[[int], None]]:
-    """Yield a callback that advances a progress bar, or prints lines if not a TTY."""
-    if shown and sys.stderr.isatty():
-        from rich.console import Console
-        from rich.markup import escape
-        from rich.progress import MofNCompleteColumn, Progress
-
-        columns = (*Progress.get_default_columns(), MofNCompleteColumn())
-        with Progress(*columns, console=Console(stderr=True)) as bar:
-            task = bar.add_task(escape(label), total=total)
-            yield lambda rows: bar.advance(task, rows)
-        return
-    done, begun = 0, time.monotonic()
-    due = begun + 3
-
-    def advance(rows: int) -> None:
-        nonlocal done, due
-        done, now = done + rows, time.monotonic()
-        if shown and (now >= due or done == total):
-            due, left = now + _LINE_SECONDS, (now - begun) * (total - done) / done
-            rest = f"{left / 60:.0f} min" if left > 90 else f"{left:.0f} s"
-            end = f", about {rest} left" if done < total else ""
-            sys.stderr.write(f"{label}: {done:,} of {total:,} samples{end}\n")
-
-    yield advance
