@@ -291,11 +291,11 @@ class SimulationConfig:
             may differ in the last bits.
         evaluate_every: Rounds between evaluations; 0 evaluates only at the end.
         evaluate_rows: Maximum number (>= 1) of test samples in these evaluations,
-            evenly spaced by label, or ``all``. None uses all samples up to 20 million
-            predictions (peers times samples) and a subset above that
-            (``data.subsampled_test_set``); with more than 2,000 peers, scores are then
-            estimated from 128 samples (``engine.scoring.sampled_estimate``). It affects
-            neither the parameters of a round nor the metrics of a forget request.
+            evenly spaced by label, or ``all``. With None, the last round uses all test
+            samples and earlier rounds a small fixed subset, ``run.curve_test_set``.
+            Above 20 million predictions (peers times samples) the last round uses a
+            subset too; see docs/scale.md. It affects neither the parameters of a round
+            nor the metrics of a forget request.
         privacy_budget: Limits enforced by the privacy ledger.
         clock: Speeds of the peers and their connections, for simulated time. It affects
             parameters only with event-driven trainers, whose events it orders.

@@ -321,7 +321,7 @@ def plan_training(
     _check_custom_averaging(model, config)
     unaveraged_layer_slices(model, config)
     model.check_data(data.store.inputs, data.num_classes)
-    if config.kernel != "auto":
+    if config.kernel != "auto" or config.precision != "full":
         _ = plan.kernel_config  # raises if the requested kernel cannot run here
     plan.check_memory(stored=stored)
     return plan

@@ -51,7 +51,14 @@ from dfl_unlearn.topology.graph import TopologySchedule
 BLOCK_REPLICAS = 64
 """Number of replicas trained together, memory permitting."""
 
-_STACKABLE: tuple[Gap, ...] = ("tracker", "noise", "updates", "weights", "averaging")
+_STACKABLE: tuple[Gap, ...] = (
+    "tracker",
+    "noise",
+    "rounding",
+    "updates",
+    "weights",
+    "averaging",
+)
 _MEMORY_SHARE = 0.25
 _SCRATCH = 2  # scratch copies besides state, next state and optimizer state
 

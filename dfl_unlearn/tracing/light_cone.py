@@ -28,6 +28,7 @@ _ALONG_W: tuple[Gap, ...] = (
     "tracker",
     "noise",
     "steps",
+    "rounding",
     "updates",
     "weights",
     "averaging",
@@ -55,7 +56,9 @@ def light_cone_peer_mask(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.b
         return reached
     if not _is_synchronous(run.config):
         return ~reached
-    plain = not why_dsgd_theory_fails(run, despite=("noise", "updates", "weights"))
+    plain = not why_dsgd_theory_fails(
+        run, despite=("noise", "rounding", "updates", "weights")
+    )
     draws = None if why_dsgd_theory_fails(run, despite=_ALONG_W) else run.faults()
     networks = trainer_mixing_topologies(run.config.trainer, run.schedule)
     later = (

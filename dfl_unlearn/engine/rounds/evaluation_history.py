@@ -23,7 +23,10 @@ from dfl_unlearn.engine.blas_threads import blas_report
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import deterministic_device, device_name, device_of
 from dfl_unlearn.engine.kernels.compiler import IN_C, compiler_version
-from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
+from dfl_unlearn.engine.kernels.selection import (
+    describe_precision,
+    requested_or_default_kernel,
+)
 from dfl_unlearn.engine.rounds.local_training import peers_per_chunk
 from dfl_unlearn.engine.scoring.curve_samples import CURVE
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores, remember_accuracy
@@ -222,6 +225,7 @@ def describe_numerics(model: FlatModel, config: SimulationConfig) -> dict[str, A
     return {
         "kernel": kernel,
         **({"compiler": compiler_version()} if kernel in IN_C else {}),
+        **describe_precision(config),
         "chunk_peers": peers_per_chunk(config),
         "block_peers": config.block_peers,
         "threads": config.threads,

@@ -217,7 +217,7 @@ def run_once_for_guarantee(
 
 def in_float64(setting: AuditSetting) -> AuditSetting:
     """Return the setting with float64 arithmetic."""
-    config = replace(setting.run.config, dtype="float64")
+    config = replace(setting.run.config, dtype="float64", precision="full")
     return replace(
         setting,
         run=replace(setting.run, config=config),
