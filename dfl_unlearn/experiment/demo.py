@@ -17,7 +17,11 @@ DEMO: Mapping[str, Any] = {
         },
     },
     "model": {"use": "logistic"},
-    "training": {"converge": True, "rounds": 500},
+    "training": {
+        "converge": True,
+        "rounds": 300,
+        "local": {"steps": 1, "learning_rate": 1.0},
+    },
     "forget": [{"kind": "peer", "peer": 3}],
     "unlearning": [
         {"use": "newton-fisher"},

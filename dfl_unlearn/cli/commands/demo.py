@@ -35,6 +35,7 @@ _INTRODUCTION = """\
 Eight peers on a ring train a digit classifier by gossip, without a server.
 Peer 3 plants a backdoor: any digit with a white corner (the trigger) is read as 0.
 To do so, it adds the trigger to half of its samples and labels them 0.
+Its other samples are ordinary digits, so even retraining leaves 50 % forget accuracy.
 Four protocols then unlearn peer 3's data (the request has the ID r0):
   newton-fisher  Newton steps on the remaining data, plus noise
   rr-du          randomized-restart decentralized unlearning (RR-DU): a random walk
@@ -86,7 +87,13 @@ def _print_exact_unlearning(result: "ProtocolComparison") -> None:
         "EXACT UNLEARNING of the same peer, with a different model: a least-squares "
         "classifier"
     )
-    print_paragraph([heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)])
+    rows = (
+        "(retrained) is the reference to match. fast-retrain shows what it costs the "
+        "peers to retrain."
+    )
+    print_paragraph(
+        [heading, rows, *table, *textwrap.wrap(_describe_one_shot(result), 100)]
+    )
 
 
 def _describe_one_shot(result: "ProtocolComparison") -> str:
