@@ -13,6 +13,7 @@ References:
 import html
 import json
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Literal, get_args
@@ -79,6 +80,14 @@ _ARITHMETIC: dict[NoiseMode, str] = {
     "channels of the noise sampler are not covered either",
 }
 _CORRELATED = "correlated data: what the remaining data reveal about the forget set"
+_PARTITION = (
+    "the partition and the held-out test set, which may depend on forgotten labels: "
+    "the guarantee compares the peers' training sets as they were partitioned"
+)
+NEVER_HAD = "a run that never had the forget set"
+EMPTY_POSITIONS = "retraining with the forget set's batch positions left empty"
+"""The reference of training that keeps the batches and steps of the stored samples."""
+_REFERENCE = re.compile(r"(?:the reference is|compares with) (.+?)(?:;|, not |$)")
 
 
 def certificate_limitations(
@@ -94,6 +103,7 @@ def certificate_limitations(
         *(_NOT_COVERED if before else ()),
         *([_ADAPTIVE] if adaptive else []),
         *(_ARITHMETIC[mode] for mode in modes),
+        _PARTITION,
         _CORRELATED,
     )
 
@@ -143,7 +153,7 @@ class Certificate:
         scope: The observer's view: ``release`` is one peer's final model, ``joint`` all
             final models.
         adjacency: The neighbouring relation: a run that unlearned the forget set versus
-            a run that never had it.
+            ``reference``, which never had it.
         epsilon: Upper bound; 0 if exact, None if the status carries no guarantee.
         delta: As for ``epsilon``.
         nominal_epsilon: The epsilon that would hold if the issues in ``reasons`` were
@@ -170,7 +180,7 @@ class Certificate:
         pending_peers: Peers that have not applied the correction yet.
         exposure: Information that was seen before the request or is still stored.
         covers: Parameter groups that the guarantee covers.
-        notes: Additional remarks.
+        notes: Additional remarks; one may state the ``reference``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig
@@ -294,6 +304,20 @@ class Certificate:
             else "observers who kept a model from before the request, as any peer could"
         )
         return head, f"  {self._format_guarantee()}", f"  not covered: {left}"
+
+    @property
+    def reference(self) -> str:
+        """What the outcome is indistinguishable from.
+
+        A protocol states it in a note that begins with "the reference is", up to the
+        first ";" or ", not". The default is a run that never had the forget set.
+        """
+        for note in self.notes:
+            if stated := _REFERENCE.match(note):
+                return stated[1]
+        # Retraining in released versions has only this remark.
+        empty = any("in the batches stay empty" in note for note in self.notes)
+        return EMPTY_POSITIONS if empty else NEVER_HAD
 
     @property
     def covers_before(self) -> bool:
@@ -421,10 +445,7 @@ class Certificate:
                 "were resolved"
             )
         edge = "; order grid exhausted: bound may be loose" * self.order_at_edge
-        return (
-            f"guarantee: {pair} indistinguishability from a run that never had the "
-            f"forget set{edge}"
-        )
+        return f"guarantee: {pair} indistinguishability from {self.reference}{edge}"
 
 
 def certify(
@@ -471,7 +492,7 @@ def certify(
         pending_peers: Peers that have not applied the correction yet.
         exposure: Information that was seen before the request or is still stored.
         covers: Parameter groups that the guarantee covers.
-        notes: Additional remarks.
+        notes: Additional remarks; see ``Certificate.reference``.
         adaptive: Whether the request was chosen after seeing released models.
         kept_state: Whether peers retain pre-request state after the outcome is applied.
         exact: Whether the outcome equals retraining.

@@ -3,7 +3,12 @@
 from functools import partial
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.certificate import (
+    EMPTY_POSITIONS,
+    NEVER_HAD,
+    Certificate,
+    certify,
+)
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
@@ -28,10 +33,15 @@ def certify_exact(
     *,
     method: str,
     assumptions: tuple[Assumption, ...],
+    reference: str | None = None,
     exposure: tuple[str, ...] = (),
     notes: tuple[str, ...] = (),
 ) -> Certificate:
-    """Return an exact certificate; ``exposure`` is added to that of the run."""
+    """Return an exact certificate; ``exposure`` is added to that of the run.
+
+    ``reference`` is what the result equals; None is the run's training, repeated.
+    """
+    reference = reference or _repeated_training(run, request)
     return certify_without_noise(
         method=method,
         request_id=request.request_id,
@@ -39,6 +49,23 @@ def certify_exact(
         assumptions=assumptions,
         observers=("public",),
         exposure=(*pre_request_exposure(run, request), *exposure),
-        notes=notes,
+        notes=(f"the reference is {reference}", *notes),
         adaptive=request.adaptive,
     )
+
+
+def _repeated_training(run: TrainedRun, request: ForgetRequest) -> str:
+    """Describe the run's training without the forget set.
+
+    The stored samples, forgotten ones included, determine mini-batches, steps per epoch
+    and the divisors of private training and of ``normalization="fixed"``. In
+    asynchronous training they also determine how long a step takes.
+    """
+    config = run.config
+    as_if_never_stored = (
+        config.local.batch_size is None
+        and config.private is None
+        and config.trainer.form != "events"
+        and request.normalization != "fixed"
+    )
+    return NEVER_HAD if as_if_never_stored else EMPTY_POSITIONS

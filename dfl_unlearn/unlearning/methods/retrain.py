@@ -7,7 +7,7 @@ that a coupled run differs from training only in the data.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.certificate import Assumption, Certificate
+from dfl_unlearn.accounting.certificate import EMPTY_POSITIONS, Assumption, Certificate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.engine.record.plan import RecordPart
@@ -163,7 +163,7 @@ class Retrain:
                 name="training data",
                 value="retain set only",
                 source="proven",
-                note="retrained from initial parameters that depend on no data",
+                note="retrained from the model's initial parameters",
             )
         ]
         history = None if self.recipe is not None else task.history
@@ -188,7 +188,10 @@ class Retrain:
                         name=name, value=value, source="proven", state="violated"
                     )
                 )
-        return exact_certificate(methods.name_of(self), task, *assumptions)
+        certificate = exact_certificate(methods.name_of(self), task, *assumptions)
+        if history is None or history.batch_size is None:
+            return certificate
+        return replace(certificate, notes=(f"the reference is {EMPTY_POSITIONS}",))
 
 
 def _reshuffled_batches(

@@ -255,7 +255,8 @@ class Sisa:
                 )
             )
         certificate = exact_certificate(methods.name_of(self), task, *assumptions)
-        return replace(certificate, covers=(COVERS,))
+        reference = "the reference is SISA with the forget set's positions left empty"
+        return replace(certificate, covers=(COVERS,), notes=(reference,))
 
 
 def _epoch_shuffle_rng(draws: RngTree, epoch: int) -> torch.Generator:

@@ -276,9 +276,9 @@ def _certificate(
             ),
             *fit.assumptions,
         ),
+        reference=f"{fit.method} without the forget set, not a repetition of gossip "
+        "training",
         notes=(
-            f"the reference is {fit.method} without the forget set, not a repetition "
-            "of gossip training",
             "the requester, the number of samples at each peer and the indices of "
             "the forgotten ones are treated as public",
         ),

@@ -1,7 +1,7 @@
 """The variant for ``ridge-head``: subtract the forget set's sums and solve again."""
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.certificate import NEVER_HAD, Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
 from dfl_unlearn.engine.run import TrainedRun
@@ -78,6 +78,7 @@ def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
             ),
             *run.conditions(request, steps=False),
         ),
+        reference=NEVER_HAD,
         exposure=transfer_to_requester.statistics_exposure(run, request, "X'X and X'Y"),
         notes=(
             "the numbers of samples that each peer stores and retains are treated as "
