@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.labels import encode_labels
+from dfl_unlearn.data.labels import encode_labels, targets_could_be_classes
 
 if TYPE_CHECKING:
     from dfl_unlearn.data.peers import PeerData
@@ -17,7 +17,7 @@ def distinct_integer_targets(data: "PeerData") -> tuple[int, ...]:
     if data.num_classes:
         return ()
     found = torch.cat([batch.labels for batch in _all_batches(data)]).unique()
-    return tuple(map(int, found.tolist())) if found.equal(found.round()) else ()
+    return tuple(map(int, found.tolist())) if targets_could_be_classes(found) else ()
 
 
 def to_classification(data: "PeerData") -> "PeerData":

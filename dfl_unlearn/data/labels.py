@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 
 _LOG = logging.getLogger(__name__)
@@ -45,7 +46,8 @@ class LabelEncoding:
     Attributes:
         count: Number of classes C; 0 means regression.
         values: The original label of each class, or None if it equals the class index.
-        found: Whether the classes were inferred from the labels rather than stated.
+        found: Whether the classes, or that there are none, were inferred from the
+            labels rather than stated.
     """
 
     count: int
@@ -94,7 +96,7 @@ def encode_labels(
     if num_classes == 0 or (unsaid and numbers[0].is_floating_point()):
         if unsaid:
             _warn_if_targets_are_classes(numbers)
-        return _to_regression_targets(numbers), LabelEncoding(count=0)
+        return _to_regression_targets(numbers), LabelEncoding(count=0, found=unsaid)
     numbers = _to_integer_labels(numbers, record)
     return _encode_integer_labels(numbers, num_classes, stated, record, trained)
 
@@ -131,6 +133,41 @@ def encode_subset_labels(
         parts, values, lambda part, row: f"{names[part]}, sample {row}"
     )
     return mapped, LabelEncoding(count=len(values), values=values, found=True)
+
+
+def targets_could_be_classes(targets: Tensor) -> bool:
+    """Return whether regression targets are all integers, as class labels are."""
+    return targets.equal(targets.round())
+
+
+def decides_regression(forgotten: Tensor, others: Tensor) -> bool:
+    """Return whether some targets make a regression of labels that are else classes.
+
+    Integers are classes in a table or a list. Two signs or 0 and 1 are classes for a
+    linear classifier even as floats; see ``models.as_model.treats_labels_as_classes``.
+    """
+    if not targets_could_be_classes(others):
+        return False
+    values = others.unique()
+    if values.tolist() in ([0, 1], [-1, 1]):
+        return not bool(torch.isin(forgotten, values).all())
+    return not targets_could_be_classes(forgotten)
+
+
+def inferred_task_assumption(*, violated: bool) -> Assumption:
+    """Return the assumption that the forget set did not make the task a regression."""
+    why = (
+        "the labels are classes without the forget set, so the model's type reveals it"
+        if violated
+        else "all labels are integers, and one written with a decimal mark suffices"
+    )
+    return Assumption(
+        name="kind of task",
+        value="regression, inferred from the labels",
+        source="proven" if violated else "assumed",
+        state="violated" if violated else "unknown",
+        note=f"{why}; give num_classes=0 with the data",
+    )
 
 
 def unique_labels(parts: Sequence[Tensor]) -> NDArray[np.int64]:

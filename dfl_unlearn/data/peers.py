@@ -27,7 +27,13 @@ from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.formats.document_bytes_and_dates import earliest_date
 from dfl_unlearn.data.formats.in_memory import Rows
 from dfl_unlearn.data.from_peer_arrays import assemble_peer_data
-from dfl_unlearn.data.labels import Value, infer_classes, unique_labels
+from dfl_unlearn.data.labels import (
+    Value,
+    decides_regression,
+    infer_classes,
+    inferred_task_assumption,
+    unique_labels,
+)
 from dfl_unlearn.data.norm_bounds import (
     check_samples_within_bounds,
     max_squared_norm,
@@ -495,20 +501,30 @@ class PeerData:
         return math.sqrt(max_squared_norm(inputs) + bias), False
 
     def classes_counted(self, gone: NDArray[np.bool_]) -> tuple[Assumption, ...]:
-        """Return the assumptions that a guarantee makes about the number of classes.
+        """Return the assumptions that a guarantee makes about the task and its classes.
 
         Args:
             gone: Mask of the forget set, shape ``(R,)``.
 
         Returns:
-            A violated assumption if the number was inferred and would differ without
-            the forget set, which would change the model's outputs. Otherwise ``()``.
+            A violated assumption if ``num_classes`` was inferred and would differ
+            without the forget set, which would change the model's outputs: a class
+            would vanish, or a regression become a classification. Otherwise ``()``.
         """
         if not self.labels_counted:
             return ()
-        left = [self.store.labels[torch.from_numpy(~gone)], self.test.labels]
+        forgotten = self.store.labels[torch.from_numpy(gone)]
+        left = [
+            self.store.labels[torch.from_numpy(self.keep & ~gone)],
+            self.test.labels,
+        ]
         left += [batch.labels for batch in self.own_tests or ()]
-        if self._implies_same_classes(unique_labels(left)):
+        if not self.num_classes:
+            decides = decides_regression(forgotten, torch.cat(left))
+            return (inferred_task_assumption(violated=True),) if decides else ()
+        present = unique_labels(left)
+        none_vanishes = np.isin(forgotten.numpy(), present).all()
+        if none_vanishes or self._implies_same_classes(present):
             return ()
         return (
             Assumption(
@@ -621,10 +637,30 @@ class PeerData:
         vacated = self.vacated
         if request.normalization == "fixed":
             vacated = mask if vacated is None else mask | vacated
-        fewer = object.__new__(type(self))  # ``replace`` would validate every sample
-        vars(fewer).update({f.name: getattr(self, f.name) for f in fields(self)})
-        vars(fewer).update(dropped=mask | ~self.keep, vacated=vacated)
-        return fewer
+        return self._replace_unchecked(dropped=mask | ~self.keep, vacated=vacated)
+
+    def with_forgotten_replaced(self) -> "PeerData":
+        """Return the data with a retained sample in place of every forgotten one.
+
+        Training reads this copy. A weight of 0 would not keep a forgotten sample out of
+        the gradient if the module mixes the samples of a batch, or overflows on it. The
+        substitute is the peer's first retained sample, else the network's; zeros may
+        lie outside the module's domain.
+        """
+        if self.keep.all():
+            return self
+        kept, rows = np.flatnonzero(self.keep), np.arange(len(self.store))
+        first = np.where(self.retained > 0, np.searchsorted(kept, self.offsets[:-1]), 0)
+        index = torch.from_numpy(np.where(self.keep, rows, kept[first][self.owner]))
+        inputs, labels = self.store.inputs.index_select(0, index), self.store.labels
+        return self._replace_unchecked(store=TensorBatch(inputs, labels[index]))
+
+    def _replace_unchecked(self, **changes: Any) -> "PeerData":
+        """Do what ``dataclasses.replace`` does, without validating every sample."""
+        found = object.__new__(type(self))
+        vars(found).update({f.name: getattr(self, f.name) for f in fields(self)})
+        vars(found).update(changes)
+        return found
 
     def arranged(self, names: Sequence[str]) -> "PeerData":
         """Reorder the peers to match the vertices of a topology.

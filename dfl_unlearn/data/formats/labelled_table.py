@@ -1,5 +1,6 @@
 """Datasets from tables with a label column and an optional peer column."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -8,6 +9,7 @@ from dfl_unlearn._core.run_size_limits import LOAD_BYTES
 from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.formats.csv_table import read_csv
 from dfl_unlearn.data.formats.dataframes import ColumnRoles, dataset_from_dataframes
+from dfl_unlearn.data.labels import inferred_task_assumption, targets_could_be_classes
 from dfl_unlearn.errors import (
     InputFileError,
     InputTooLargeError,
@@ -62,7 +64,7 @@ def table(
     columns = ColumnRoles(
         label=label, peer=peer, features=features, one_hot=one_hot, text=text, date=date
     )
-    return dataset_from_dataframes(
+    dataset = dataset_from_dataframes(
         read_table(file, columns, decimal=decimal),
         None if test is None else read_table(test, columns, decimal=decimal, test=True),
         columns,
@@ -74,6 +76,7 @@ def table(
         name="table",
         source=f"the file {validate.strip_control_chars(Path(file).name)}",
     )
+    return _noting_task_from_spelling(dataset, file)
 
 
 def load_table_dataset(
@@ -110,7 +113,23 @@ def load_table_dataset(
         else each
         for k, each in enumerate((table, test))
     ]
-    return dataset_from_dataframes(read[0], read[1], columns, **options), None
+    dataset = dataset_from_dataframes(read[0], read[1], columns, **options)
+    return _noting_task_from_spelling(dataset, table), None
+
+
+def _noting_task_from_spelling(dataset: Dataset, table: Any) -> Dataset:
+    """Add an assumption if a CSV file is a regression only by a label such as 2.0."""
+    spelled = (
+        isinstance(table, str | Path)
+        and Path(table).suffix.lower() in _CSV
+        and dataset.labels_counted
+        and not dataset.num_classes
+        and targets_could_be_classes(dataset.train.labels)
+        and targets_could_be_classes(dataset.test.labels)
+    )
+    if not spelled or dataset.condition is not None:  # already conditional
+        return dataset
+    return replace(dataset, condition=inferred_task_assumption(violated=False))
 
 
 def _absolute_path(path: str | Path) -> str:

@@ -305,9 +305,15 @@ def _finalization_memory(
 def retraining_memory(run: TrainedRun, execution: ExecutionConfig) -> MemoryEstimate:
     """Estimate the peak memory of retraining a run, without a record."""
     config = replace(run.config, record=RecordPlan(parts=frozenset()))
-    return peak_training_memory(
+    estimate = peak_training_memory(
         run.data, run.model, config, execution, topology=run.topology
     )
+    copy = MemoryComponent(
+        name="a copy of the samples without the forget set",
+        nbytes=run.data.store.inputs.nbytes + run.data.store.labels.nbytes,
+        remedy="fewer samples per peer",
+    )
+    return replace(estimate, parts=(*estimate.parts, copy))
 
 
 def influence_trace_memory(run: TrainedRun, *, kept: int) -> MemoryEstimate:
