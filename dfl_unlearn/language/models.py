@@ -38,6 +38,10 @@ from dfl_unlearn.language.model_loading import (
 )
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.pretraining_assumptions import (
+    Saw,
+    base_model_assumption,
+)
 from dfl_unlearn.rng import RngTree
 
 __all__ = [
@@ -86,7 +90,12 @@ class LanguageModel(FlatModel):
     cpu_only = "language models"
 
     def __init__(
-        self, network: nn.Module, encoder: Encoder, texts: Sequence[Text] = ()
+        self,
+        network: nn.Module,
+        encoder: Encoder,
+        texts: Sequence[Text] = (),
+        *,
+        saw: Saw | None = None,
     ) -> None:
         """Wrap a transformers model.
 
@@ -95,7 +104,13 @@ class LanguageModel(FlatModel):
                 copied, frozen ones are shared.
             encoder: An encoder with the model's tokenizer.
             texts: The texts that the input indices refer to.
+            saw: The data that produced the network and the tokenizer: ``no_data``,
+                ``other_data`` than the peers' texts, or ``these_data``. Certificates
+                are conditional with None or ``other_data``, and heuristic with
+                ``these_data``. This statement is not verified.
         """
+        if saw is not None:
+            validate.one_of(get_args(Saw), saw=saw)
         self.texts = tuple(texts)
         self.encoder = encoder
         encoded = encoder.encode(self.texts) if self.texts else None
@@ -105,7 +120,9 @@ class LanguageModel(FlatModel):
             l2=0.0,
         )
         parts = [p.detach().reshape(-1).clone() for p in self._module.parameters()]
-        self.start = torch.cat(parts)
+        self.start, self.saw = torch.cat(parts), saw
+        self.condition = base_model_assumption(saw, type(self).__name__)
+        self._constants = self.condition
 
     def init(self, rng: RngTree) -> Tensor:
         """Sample initial parameters: matrices from N(0, 0.02^2), scales 1, biases 0."""
@@ -270,6 +287,7 @@ class LoraModel(LanguageModel):
         rank: int = 8,
         alpha: float | None = None,
         aggregation: Aggregation = "factor",
+        saw: Saw | None = None,
     ) -> None:
         """Add a LoRA adapter to a transformers model.
 
@@ -281,6 +299,7 @@ class LoraModel(LanguageModel):
             alpha: LoRA's alpha; None uses r, a scale of 1.
             aggregation: See ``language.lora_aggregation``. With ``freeze_a`` the vector
                 has no A; with ``residual`` it adds a full-size matrix per layer.
+            saw: See ``LanguageModel``. No unlearning changes the base weights.
 
         Raises:
             UnsupportedModelError: If the model has no known LoRA target module.
@@ -324,7 +343,7 @@ class LoraModel(LanguageModel):
             for part in list(adapted.modules()):
                 if hasattr(part, "lora_A"):
                     _add_residual_matrix(cast(Any, part))
-        super().__init__(adapted, encoder, texts)
+        super().__init__(adapted, encoder, texts, saw=saw)
         self.aggregation = aggregation
         if aggregation not in ("factor", "freeze_a"):
             self.mix_block = partial(

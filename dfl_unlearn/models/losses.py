@@ -79,6 +79,14 @@ class CustomLoss:
         self._moved: dict[tuple[torch.dtype, torch.device], Loss] = {}
         self._way: dict[torch.dtype, int] = {}
 
+    @property
+    def holders(self) -> object:
+        """What may hold its constants: the loss module, or a partial's arguments."""
+        loss = self._loss
+        if isinstance(loss, partial):
+            return {**dict(enumerate(loss.args)), **loss.keywords}
+        return loss
+
     def __call__(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the per-sample losses ``(B,)`` in the outputs' dtype."""
         losses = self._call_with_dtype_fallbacks(

@@ -21,6 +21,9 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 from dfl_unlearn.models.modules.embeddings import rejecting_non_integer_tokens
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
+from dfl_unlearn.models.modules.pretraining_assumptions import (
+    updated_buffers_assumption,
+)
 from dfl_unlearn.models.modules.single_output import Meaning, SingleOutput
 from dfl_unlearn.rng import RngTree
 
@@ -75,7 +78,9 @@ class ModelDryRun:
     def run(self) -> None:
         """Exercise every call that a run makes."""
         params = self._initial_params
-        outputs = self._outputs(params)
+        with _watching_buffers(self.model) as updated:
+            outputs = self._outputs(params)
+        _note_updated_buffers(self.model, updated)
         alone = torch.cat(
             [self._outputs(params, row) for row in self._sample_slices[:2]]
         )
@@ -92,8 +97,13 @@ class ModelDryRun:
                 "needs float64"
             )
         self._warn_if_double_softmax(params)
-        if not self.model.random and self._is_random_in_training(params):
-            self.model.notes_dropout()
+        with _watching_buffers(self.model) as updated:
+            if self._is_random_in_training(params):
+                self.model.notes_dropout()
+        if self.model.random:  # otherwise training mode is never used
+            _note_updated_buffers(self.model, updated)
+        for name, before in updated.items():  # the trial must leave no trace
+            self.model._buffers[name].copy_(before)
 
     def one_output(self) -> SingleOutput | None:
         """Infer how a custom loss reads a single output; None for several outputs."""
@@ -176,7 +186,7 @@ class ModelDryRun:
     def _is_random_in_training(self, params: Tensor) -> bool:
         """Return whether training mode is random, e.g. by ``functional.dropout``."""
         generator = RngTree(0).torch("dropout")
-        before = generator.get_state()
+        before, known = generator.get_state(), self.model.random
         self.model.random = True
         try:
             with dropout_enabled(generator):
@@ -184,7 +194,7 @@ class ModelDryRun:
         except (DflUnlearnError, RuntimeError, ValueError, TypeError):
             return False  # it fails in training mode, so that mode is never used
         finally:
-            self.model.random = False
+            self.model.random = known
         return not torch.equal(before, generator.get_state())
 
     def infer_output_meaning(self) -> Meaning:
@@ -270,7 +280,11 @@ def check_shapes(model: "FlatModel", inputs: Tensor, num_classes: int) -> None:
     ``inputs`` has shape ``(R, ...)``; only the first sample is used.
     """
     try:
-        with torch.no_grad(), rejecting_non_integer_tokens():
+        with (
+            torch.no_grad(),
+            rejecting_non_integer_tokens(),
+            _watching_buffers(model) as updated,
+        ):
             found = model.outputs(torch.zeros(model.size), inputs[:1])
     except DflUnlearnError as error:  # about the output shape; includes a remedy
         raise InvalidArgumentError(str(error)) from error
@@ -280,6 +294,7 @@ def check_shapes(model: "FlatModel", inputs: Tensor, num_classes: int) -> None:
             f"model: must take inputs of shape {tuple(inputs.shape[1:])}, got one "
             f"made for others ({first_error_line(error)}); {remedy}"
         ) from error
+    _note_updated_buffers(model, updated)
     if model.loss_name == "custom":
         return
     classes = found.shape[1] if found.dim() == 2 else 0
@@ -295,6 +310,24 @@ def check_shapes(model: "FlatModel", inputs: Tensor, num_classes: int) -> None:
             f"with num_classes={num_classes} (labels that are classes are int64, those "
             "of a regression floats)"
         )
+
+
+@contextmanager
+def _watching_buffers(model: "FlatModel") -> Iterator[dict[str, Tensor]]:
+    """Yield a dict that receives the old values of the buffers that a block changes."""
+    buffers = {} if model.reads_texts else model._buffers  # too large to copy
+    before = {k: v.clone() for k, v in buffers.items() if v.layout == torch.strided}
+    updated: dict[str, Tensor] = {}
+    yield updated
+    for name, old in before.items():
+        if not torch.allclose(buffers[name], old, rtol=0, atol=0, equal_nan=True):
+            updated[name] = old
+
+
+def _note_updated_buffers(model: "FlatModel", updated: dict[str, Tensor]) -> None:
+    """Void the guarantees of a model whose buffers remember the samples it ran on."""
+    if updated:
+        model.condition = model._constants = updated_buffers_assumption(list(updated))
 
 
 @contextmanager

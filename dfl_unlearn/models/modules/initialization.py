@@ -3,6 +3,7 @@
 Fresh parameters are drawn by the layers' initializers from a given generator.
 """
 
+import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Literal
@@ -11,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.rng import RngTree
 
 Start = Literal["own", "fresh"]
 
@@ -82,3 +84,27 @@ def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
             )
             if callable(reset):
                 reset()
+
+
+def parameters_kept_by_reset(module: nn.Module) -> list[str]:
+    """Return the parameters whose values survive ``reset_parameters``, even in part.
+
+    A copy is filled with NaN and reset. This is skipped for torch's own layers with
+    only their usual parameters, as in the zoo.
+    """
+    if all(map(_is_known_to_reset, module.modules())):
+        return []
+    trial = copy.deepcopy(module)
+    for parameter in trial.parameters():
+        parameter.detach().fill_(torch.nan)
+    try:
+        reset_parameters(trial, RngTree(0).torch("init"))
+    except Exception:  # a custom initializer that reads the old values
+        return [name for name, _ in module.named_parameters()]
+    return [name for name, part in trial.named_parameters() if part.isnan().any()]
+
+
+def _is_known_to_reset(layer: nn.Module) -> bool:
+    names = {name for name, _ in layer.named_parameters(recurse=False)}
+    usual = (nn.Linear, nn.Conv2d, nn.GroupNorm, nn.LayerNorm, nn.Embedding)
+    return not names or (type(layer) in usual and names <= {"weight", "bias"})

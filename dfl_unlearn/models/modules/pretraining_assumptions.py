@@ -1,25 +1,34 @@
 """Assumptions about the provenance of a module's existing weights and constants.
 
 Freshly drawn parameters reveal nothing about earlier data, but a module's existing
-weights can. Some values always persist: frozen running statistics, buffers, and
-parameters of layers without an initializer. If they depend on the peers' samples,
-retraining does not remove that dependence, and it cannot be detected from the values.
+weights can. Some values always persist: frozen running statistics, buffers, arrays held
+as attributes, constants of the loss, and parameters that no initializer draws. If they
+depend on the peers' samples, retraining does not remove that dependence, and it cannot
+be detected from the values. Others, such as plain numbers, cannot even be found, so a
+statement that the model has seen data always becomes an assumption.
 """
 
-from collections.abc import Iterator
-from typing import Literal
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Literal
 
+import numpy as np
+import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from dfl_unlearn._core.assumption import Assumption, State
+from dfl_unlearn.models.modules.initialization import parameters_kept_by_reset
 
 Saw = Literal["no_data", "other_data", "these_data"]
+Array = Tensor | NDArray[Any]
+
+_MODULE_INTERNALS = frozenset(vars(nn.Module()))
 
 _NOTES: dict[Saw | None, tuple[State, str]] = {
     None: (
         "unknown",
-        "their origin was not stated; for an untrained module use "
-        'FlatModel.from_module(..., saw="no_data")',
+        "their origin was not stated; if they are untrained, use "
+        '{}(..., saw="no_data")',
     ),
     "other_data": (
         "held",
@@ -33,20 +42,45 @@ _NOTES: dict[Saw | None, tuple[State, str]] = {
 
 
 def existing_weights_assumption(
-    module: nn.Module, saw: Saw | None, *, start: bool = False
+    module: nn.Module, saw: Saw | None, *, start: bool = False, loss: object = None
 ) -> Assumption | None:
     """Return the assumption about a module's existing values, if one is needed.
 
-    None is needed if there are no such values or they do not depend on data. ``saw`` is
-    the data that produced them, if stated. ``start`` says whether training starts from
-    them; guarantees relative to the unique minimum of a convex objective do not depend
-    on that.
+    ``saw`` is the data that produced them, if stated. No assumption is needed for
+    ``no_data``, or if nothing is stated and no such value is found. ``start`` says
+    whether training starts from the module's weights; guarantees relative to the unique
+    minimum of a convex objective do not depend on that. ``loss`` is the custom loss.
     """
-    names = list(_non_reinitialized_value_names(module, start))
-    if not names or saw == "no_data":
+    if saw == "no_data":
         return None
-    shown = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
-    return _make_assumption(saw, shown, start=start)
+    weights = dict(module.named_parameters())
+    kept = weights if start else parameters_kept_by_reset(module)
+    values = [(name, weights[name]) for name in kept]
+    seen = set(map(id, weights.values()))
+    values += [*_held_arrays(module, "", seen), *_held_arrays(loss, "loss", seen)]
+    names = [name for name, value in values if _may_depend_on_data(name, value)]
+    if not names and saw is None:
+        return None
+    return _make_assumption(saw, _abbreviate(names) or "as stated by saw", start=start)
+
+
+def base_model_assumption(saw: Saw | None, kind: str) -> Assumption | None:
+    """Return the assumption about what a language model of class ``kind`` inherits."""
+    if saw == "no_data":
+        return None
+    return _make_assumption(saw, "base model and tokenizer", start=True, told_to=kind)
+
+
+def updated_buffers_assumption(names: Sequence[str]) -> Assumption:
+    """Return the violated assumption that calling a module leaves its buffers alone."""
+    return Assumption(
+        name="constants of the model",
+        value=_abbreviate(names),
+        source="proven",
+        state="violated",
+        note="the module updates these buffers whenever it runs, and unlearning does "
+        "not reset them; use a layer without running statistics, such as GroupNorm",
+    )
 
 
 def with_initial_weights_assumption(
@@ -77,7 +111,9 @@ def dropout_assumption() -> Assumption:
     )
 
 
-def _make_assumption(saw: Saw | None, shown: str, *, start: bool) -> Assumption:
+def _make_assumption(
+    saw: Saw | None, shown: str, *, start: bool, told_to: str = "FlatModel.from_module"
+) -> Assumption:
     state, note = _NOTES[saw]
     return Assumption(
         name="weights and constants of the model"
@@ -86,24 +122,38 @@ def _make_assumption(saw: Saw | None, shown: str, *, start: bool) -> Assumption:
         value=shown,
         source="assumed",
         state=state,
-        note=note,
+        note=note.format(told_to),
     )
 
 
-def _non_reinitialized_value_names(module: nn.Module, start: bool) -> Iterator[str]:
-    """Yield the names of values that may depend on data and are not reinitialized.
-
-    All-zero and all-one tensors, the defaults of layers, are skipped; a mask is not.
-    """
-    for name, layer in module.named_modules():
-        draws = not start and (
-            hasattr(layer, "reset_parameters") or hasattr(layer, "_reset_parameters")
-        )
-        own = [] if draws else list(layer.named_parameters(recurse=False))
-        for key, value in (*own, *layer.named_buffers(recurse=False)):
-            if key != "num_batches_tracked" and not _is_zeros_or_ones(value.detach()):
-                yield f"{name}.{key}" if name else key
+def _abbreviate(names: Sequence[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
 
 
-def _is_zeros_or_ones(value: Tensor) -> bool:
-    return bool((value == 0).all() or (value == 1).all())
+def _held_arrays(
+    holder: object, name: str, seen: set[int]
+) -> Iterator[tuple[str, Array]]:
+    """Yield the arrays in modules and containers by name, except those in ``seen``."""
+    if id(holder) in seen:
+        return
+    seen.add(id(holder))
+    parts: Mapping[object, object] = {}
+    if isinstance(holder, Tensor | np.ndarray):
+        yield name, holder
+    elif isinstance(holder, nn.Module):
+        own = {k: v for k, v in vars(holder).items() if k not in _MODULE_INTERNALS}
+        parts = {**holder._parameters, **holder._buffers, **own, **holder._modules}
+    elif isinstance(holder, Mapping):
+        parts = holder
+    elif isinstance(holder, list | tuple):
+        parts = dict(enumerate(holder))
+    for key, part in parts.items():
+        yield from _held_arrays(part, f"{name}.{key}" if name else str(key), seen)
+
+
+def _may_depend_on_data(name: str, value: Array) -> bool:
+    """Return False for all zeros or all ones, the defaults of layers; not for masks."""
+    if isinstance(value, Tensor) and value.layout != torch.strided:
+        return True
+    default = bool((value == 0).all() or (value == 1).all())
+    return not default and not name.endswith("num_batches_tracked")
