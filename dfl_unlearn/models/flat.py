@@ -7,6 +7,7 @@ state that training changes.
 
 import copy
 from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
 from typing import Any, Protocol, get_args
 
 import torch
@@ -123,8 +124,6 @@ class FlatModel:
         drops: Whether it has dropout, which is active only in training steps.
         random: Whether the dropout comes from torch or from the module's own code.
         replaced: Names of layers that ``batch_norm="replace"`` replaced.
-        condition: An assumption that the model adds to every per-sample guarantee, e.g.
-            about weights or constants derived from data; or None.
         saw: The provenance of the module's values, as stated to ``from_module``.
         start: Initial parameters, shape ``(P,)``; None if they are drawn at random, as
             in the zoo.
@@ -192,8 +191,6 @@ class FlatModel:
         self.recast = False
         self._tried: tuple[tuple[int, ...], int] | None = None  # data shape last tested
         self.recipe: Mapping[str, Any] | None = None
-        self.condition: Assumption | None = None
-        self._constants: Assumption | None = None
         self.saw: Saw | None = None
         self.segments: dict[str, Segment] = {}
         self.size = 0
@@ -247,7 +244,8 @@ class FlatModel:
             saw: The data that produced the module's existing values (weights, frozen
                 statistics, buffers): ``no_data``, ``other_data`` than the peers', or
                 ``these_data``. With None, certificates are conditional if there are
-                such values. This statement is not verified.
+                such values. This statement is not verified, and the last two always
+                lower the status.
             start: Initialize training with the module's ``own`` weights, trained or
                 not, or with ``fresh`` ones drawn from the run's seed.
 
@@ -264,11 +262,23 @@ class FlatModel:
         model.saw = saw
         if start == "own":
             model.start = module_initial_params(model._module)
-        model._constants = existing_weights_assumption(model._module, saw)
-        model.condition = existing_weights_assumption(
-            model._module, saw, start=start == "own"
-        )
+        _ = model.condition, model._constants  # before calls leave caches in the module
         return model
+
+    @cached_property
+    def condition(self) -> Assumption | None:
+        """The assumption added to every per-sample guarantee, e.g. on weights."""
+        return self._constants if self.start is None else self._inherited(start=True)
+
+    @cached_property
+    def _constants(self) -> Assumption | None:
+        return self._inherited(start=False)
+
+    def _inherited(self, *, start: bool) -> Assumption | None:
+        loss = self._loss and self._loss.holders
+        return existing_weights_assumption(
+            self._module, self.saw, start=start, loss=loss
+        )
 
     def notes_dropout(self) -> None:
         """Record that the module's layers draw random numbers in training."""
@@ -296,14 +306,15 @@ class FlatModel:
             A copy that shares the module.
         """
         found = copy.copy(self)
-        found._constants = self.lasting_condition
+        found.condition, found._constants = self.condition, self.lasting_condition
         found.start = None
         if start is None:
             return found
         validate.of_type(Tensor, start=start)
         self._check_params(start)
         found.start = start.detach().cpu().clone()
-        if self.start is None or not torch.equal(self.start, found.start):
+        same = self.start is not None and torch.equal(self.start, found.start)
+        if not same or saw not in (None, self.saw):
             found.condition = with_initial_weights_assumption(self.condition, saw)
         return found
 

@@ -84,7 +84,7 @@ class CustomLoss:
         """What may hold its constants: the loss module, or a partial's arguments."""
         loss = self._loss
         if isinstance(loss, partial):
-            return {**dict(enumerate(loss.args)), **loss.keywords}
+            return {"args": loss.args, **loss.keywords}
         return loss
 
     def __call__(self, outputs: Tensor, labels: Tensor) -> Tensor:

@@ -148,7 +148,8 @@ class LocalData:
         config: SimulationConfig,
         network: TopologySchedule | None = None,
     ) -> "LocalData":
-        """Return the data of all blocks without copying."""
+        """Return the data of all blocks; a copy only if samples are forgotten."""
+        data = data.with_forgotten_replaced()
         return cls(
             inputs=data.store.inputs,
             labels=config.faults.labels(data),

@@ -55,7 +55,7 @@ def existing_weights_assumption(
         return None
     weights = dict(module.named_parameters())
     kept = weights if start else parameters_kept_by_reset(module)
-    values = [(name, weights[name]) for name in kept]
+    values: list[tuple[str, Array]] = [(name, weights[name]) for name in kept]
     seen = set(map(id, weights.values()))
     values += [*_held_arrays(module, "", seen), *_held_arrays(loss, "loss", seen)]
     names = [name for name, value in values if _may_depend_on_data(name, value)]
@@ -137,7 +137,7 @@ def _held_arrays(
     if id(holder) in seen:
         return
     seen.add(id(holder))
-    parts: Mapping[object, object] = {}
+    parts: Mapping[Any, object] = {}
     if isinstance(holder, Tensor | np.ndarray):
         yield name, holder
     elif isinstance(holder, nn.Module):
