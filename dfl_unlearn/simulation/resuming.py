@@ -49,7 +49,6 @@ from dfl_unlearn.engine.training.privacy_spending import (
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
     ConfigMismatchError,
-    DataMismatchError,
     ResumeWouldUndoUnlearningError,
 )
 from dfl_unlearn.models.flat import FlatModel
@@ -61,9 +60,15 @@ from dfl_unlearn.simulation.folder.checkpoint import (
     write_checkpoint,
 )
 from dfl_unlearn.simulation.folder.commit_request import PERSONAL, finish_commit
-from dfl_unlearn.simulation.folder.data_manifest import check_same_data
+from dfl_unlearn.simulation.folder.feature_verification import write_transform
 from dfl_unlearn.simulation.folder.format_version import write_manifest
 from dfl_unlearn.simulation.folder.model_manifest import write_initial_params
+from dfl_unlearn.simulation.folder.platforms import (
+    PLATFORMS,
+    replays_bitwise,
+    stored_platforms,
+    with_this_platform,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -131,6 +136,19 @@ class UnfinishedRun:
                 },
             )
 
+    @property
+    def bitwise(self) -> bool:
+        """Whether this platform is the only one that has computed parts of the run."""
+        info = self.manifest["info"]
+        return replays_bitwise(stored_platforms(info), info)
+
+    def continued_here(self) -> "UnfinishedRun":
+        """Durably list this platform in the manifest, before it stores any state."""
+        manifest = {**self.manifest, "info": with_this_platform(self.manifest["info"])}
+        if manifest["info"] != self.manifest["info"]:
+            write_manifest(self.folder, manifest)
+        return replace(self, manifest=manifest)
+
     def training_plan(self, execution: ExecutionConfig) -> TrainingPlan:
         """Return the plan that continues the run with the arithmetic it began with."""
         with reraise_as_corruption(f"{self.folder.root}/{_MANIFEST}"):
@@ -149,13 +167,15 @@ def create_resumable_run(folder: RunFolder, plan: TrainingPlan) -> UnfinishedRun
     named = plan.kernel_config
     remove_unused_ledger(folder)
     write_topology(folder, topology)
+    write_transform(folder, data)
     ledger = PrivacyLedger(config.privacy_budget, folder.path(LEDGER))
     with limited_threads(named.blas_threads):
         arithmetic = describe_numerics(model, named)
+    arithmetic |= scoring_numerics_entries(data, config)
     manifest = initial_manifest(folder.name, topology, data, model, config) | {
         "ledger": list(ledger.head),
         "planned": [_planned_rounds_entry(0, config.rounds, ledger)],
-        "info": {"arithmetic": arithmetic | scoring_numerics_entries(data, config)},
+        "info": with_this_platform({"arithmetic": arithmetic, PLATFORMS: []}),
         "start": write_initial_params(folder, model),
     }
     write_manifest(folder, manifest)
@@ -242,9 +262,13 @@ def train_in_folder(
             f"requests {', '.join(run.requests)}, got none; training from the first "
             "round again would undo the unlearning"
         )
+    run = run.continued_here()
+    manifest = run.manifest
     if ledger.head[0] == 0 and start is None and config.private is not None:
         # Killed between the first entry's two lines; the digest covers both.
-        ledger = PrivacyLedger(config.privacy_budget).again(folder.path(LEDGER))
+        ledger = PrivacyLedger(config.privacy_budget).again(
+            folder.path(LEDGER), bitwise=run.bitwise
+        )
     _spend_unlisted_privacy_budget(ledger, config, manifest["planned"])
     if start is not None:
         _log.info("%s: resuming after round %d", folder.root, start.state.round)
@@ -266,7 +290,7 @@ def train_in_folder(
         ahead=int(manifest["ahead"]),
     )
     now = finished.info["arithmetic"]
-    if now != recorded:
+    if now != recorded and (start is None or start.state.round < config.rounds):
         changed = (
             f"{key} {recorded.get(key)}, then {now.get(key)}"
             for key in sorted(recorded | now)
@@ -306,7 +330,6 @@ def _read_unfinished_run(
     check_same_random_stream(folder, manifest)
     _check_manifest_complete(manifest)
     data, model = read_data_and_model(folder, manifest, data, model)
-    check_same_data(folder, manifest, data, DataMismatchError)
     return UnfinishedRun(
         folder=folder,
         manifest=manifest,

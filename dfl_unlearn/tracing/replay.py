@@ -1,7 +1,8 @@
 """Replay of a finished training, to recover states that were not recorded.
 
 Batches use the same random keys and states the same block functions, so a replay is
-bitwise identical to the run. This is verified on the final state.
+bitwise identical to the run, or within a tolerance on another platform (see
+``simulation.folder.platforms``). This is verified on the final state.
 """
 
 from collections.abc import Iterable, Iterator
@@ -24,6 +25,13 @@ from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import (
     MissingRecordError,
     ReplayDivergedError,
+)
+from dfl_unlearn.simulation.folder.platforms import (
+    PLATFORMS,
+    TOLERANCE,
+    relative_distance,
+    replays_bitwise,
+    report_tolerance,
 )
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
@@ -150,17 +158,24 @@ class Replay:
         run = self.run
         if state.round != run.state.round:
             return  # the run was trained further elsewhere
-        if not torch.equal(state.params, run.state.params):
-            wrong = (state.params != run.state.params).any(dim=1)
-            peer = int(wrong.nonzero()[0])
-            off = float((state.params - run.state.params).abs().max())
-            raise ReplayDivergedError(
-                "run: a replay must end in the run's state after round "
-                f"{state.round}, got a different state at {int(wrong.sum())} peers "
-                f"(first {peer}, by up to {off:.3g}); use the versions, threads, "
-                "machine type and, for a C kernel, the compiler that trained it, or "
-                "train it again"
-            )
+        if torch.equal(state.params, run.state.params):
+            return
+        within = ""
+        if not replays_bitwise(run.info.get(PLATFORMS, ()), run.info):
+            if relative_distance(state.params, run.state.params) <= TOLERANCE:
+                report_tolerance(run.folder)
+                return
+            within = f" to within {TOLERANCE:g} of its norm"
+        wrong = (state.params != run.state.params).any(dim=1)
+        peer = int(wrong.nonzero()[0])
+        off = float((state.params - run.state.params).abs().max())
+        raise ReplayDivergedError(
+            "run: a replay must end in the run's state after round "
+            f"{state.round}{within}, got a different state at {int(wrong.sum())} peers "
+            f"(first {peer}, by up to {off:.3g}); use the versions, threads, "
+            "machine type and, for a C kernel, the compiler that trained it, or "
+            "train it again"
+        )
 
     def local_steps(
         self, t: int, active: NDArray[np.bool_]

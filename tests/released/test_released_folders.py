@@ -17,9 +17,7 @@ from typer.testing import CliRunner
 
 from dfl_unlearn import SweepView, load_run, resume
 from dfl_unlearn.cli import app
-from dfl_unlearn.unlearning.storage import replay
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
-from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 HERE = Path(__file__).parent
@@ -90,11 +88,7 @@ def test_an_interrupted_run_resumes_from_its_checkpoint(expected):
     assert sorted(outcomes(load_run("interrupted"))) == stored["outcomes"]
 
 
-def test_committed_requests_are_replayed_to_the_stored_state(expected, monkeypatch):
-    # Replay insists on the stored bits, which only the same kind of processor gives.
-    # Its two bitwise checks are replaced by the tolerance below.
-    monkeypatch.setattr(replay, "_check_digest", lambda *_: None)
-    monkeypatch.setattr(FolderOutbox, "keep", lambda *_: None)
+def test_committed_requests_are_replayed_to_the_stored_state(expected):
     before = load_run("committed").state.params
     Path("committed/state/final.safetensors").unlink()
     after = resume_and_replay_requests("committed").state.params

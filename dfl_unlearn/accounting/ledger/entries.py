@@ -11,7 +11,7 @@ import json
 import math
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from hashlib import sha256
 from typing import Any, Literal, TypeAlias, get_args
@@ -47,6 +47,7 @@ NOISE_PURPOSES: tuple[NoisePurpose, ...] = get_args(NoisePurpose)
 EVERYONE = "*"
 """Owner id of releases that are differentially private for every sample."""
 START = "0" * 64
+_ROUNDING = 1e-6  # relative; constants may be computed from float32 values
 
 _PEER = re.compile(r"peer:(0|[1-9][0-9]{0,8})")
 _SET = re.compile(r"\{(peer:[0-9]+(?:,peer:[0-9]+)+)\}")
@@ -351,6 +352,22 @@ def decode_entry(line: bytes, seq: int, prev: str, place: str) -> LedgerEntry:
             f"{place}: not an entry of format 1 or 2: "
             f"{validate.strip_control_chars(str(error))[:200]}"
         ) from error
+
+
+def differ_only_by_rounding(one: LedgerEntry, other: LedgerEntry) -> bool:
+    """Return whether two entries are equal apart from the rounding of their costs."""
+    ours, theirs = (_encode_mechanism(entry.mechanism) for entry in (one, other))
+    same_costs = replace(one, mechanism=other.mechanism, curve=other.curve)
+    return (
+        all(
+            math.isclose(value, theirs[name], rel_tol=_ROUNDING)
+            if isinstance(value, float)
+            else value == theirs[name]
+            for name, value in ours.items()
+        )
+        and one.mechanism.adjacency == other.mechanism.adjacency
+        and encode_entry(same_costs, 0, START) == encode_entry(other, 0, START)
+    )
 
 
 def has_bytes_after_full_line(tail: bytes) -> bool:

@@ -47,6 +47,8 @@ from dfl_unlearn.accounting.ledger.entries import (
     Scope,
     check_owner,
     colluding_observer_id,
+    decode_entry,
+    differ_only_by_rounding,
     encode_entry,
     has_bytes_after_full_line,
     observer_peers,
@@ -129,6 +131,7 @@ class PrivacyLedger:
         self._book = EntryIndex()
         self._open: set[int] = set()  # entries reserved here, not yet settled
         self._ahead: list[bytes] = []  # lines of an interrupted attempt
+        self._bitwise = True  # whether those lines were computed on this platform
         self._journal = None if path is None else Journal.create(Path(path), b"")
         self.outbox: Outbox | None = None
         self.attempt: Attempt | None = None
@@ -289,6 +292,7 @@ class PrivacyLedger:
                 about=about,
                 carried=None if attempt is None else attempt.carried,
             )
+            entry = self._as_written_before(entry, len(new))
             self._book.check(entry)
             self._check_budget(entry)
             entries.append(entry)
@@ -464,14 +468,15 @@ class PrivacyLedger:
             copy._journal = Journal.create(Path(path), self._serialize())
         return copy
 
-    def again(self, path: Path | str) -> "PrivacyLedger":
+    def again(self, path: Path | str, *, bitwise: bool = True) -> "PrivacyLedger":
         """Return a fork that replays the entries of an interrupted attempt.
 
         The file already holds those entries. Repeated charges are matched against it
         line by line, so no budget is spent twice; different charges are rejected.
 
         ``path`` is the earlier attempt's fork of this ledger. ``ahead`` of the result
-        counts the lines still to be replayed.
+        counts the lines still to be replayed. Without ``bitwise``, a charge that
+        another platform rounded differently matches too, and the stored entry is used.
 
         Raises:
             LedgerCorruptError: If the file was modified or belongs to another ledger.
@@ -491,16 +496,16 @@ class PrivacyLedger:
             path.unlink()  # killed during creation; it has no new entries
             return self.fork(path)
         copy = self.fork()
-        copy._ahead = lines[own:]
+        copy._ahead, copy._bitwise = lines[own:], bitwise
         size = len(content) - len(tail)
         copy._journal = Journal(path, size=size, torn=len(tail))
         return copy
 
-    def rewound(self, lines: int) -> "PrivacyLedger":
+    def rewound(self, lines: int, *, bitwise: bool = True) -> "PrivacyLedger":
         """Return an in-memory copy that replays all but the first ``lines`` lines.
 
         The remaining lines are ``ahead``: identical charges are matched against them,
-        and different ones are rejected.
+        and different ones are rejected. For ``bitwise``, see ``again``.
         """
         copy = PrivacyLedger(
             self.budget,
@@ -509,6 +514,7 @@ class PrivacyLedger:
         )
         copy._lines, copy._ahead = self._lines[:lines], self._lines[lines:]
         copy._book = parse_ledger_lines(copy._lines, "ledger")
+        copy._bitwise = bitwise
         return copy
 
     @property
@@ -725,6 +731,14 @@ class PrivacyLedger:
             self._book.entries[at] = entry
         self._open.difference_update(places)
         return tuple(settled)
+
+    def _as_written_before(self, entry: LedgerEntry, offset: int) -> LedgerEntry:
+        """Return the entry ``offset`` lines ahead, if only its rounding differs."""
+        if self._bitwise or offset >= len(self._ahead):
+            return entry
+        prev = sha256(self._ahead[offset - 1]).hexdigest() if offset else self.head[1]
+        stored = decode_entry(self._ahead[offset], entry.seq, prev, "ledger")
+        return stored if differ_only_by_rounding(entry, stored) else entry
 
     def _write(self, entries: Iterable[LedgerEntry]) -> None:
         seq, prev = self.head

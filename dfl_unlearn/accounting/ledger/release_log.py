@@ -1,8 +1,8 @@
 """Write-ahead record of releases, so that a crash never causes a second release.
 
-An interrupted attempt is executed again with the same keys. Simulated noise is then
-identical, which the recorded SHA-256 verifies. Noise from the operating system cannot
-be reproduced, so the noisy value itself is stored and sent again.
+An interrupted attempt is executed again with the same keys. Noise from the operating
+system cannot be reproduced, and another processor rounds the value under simulated
+noise differently, so the noisy value itself is stored and sent again.
 """
 
 from hashlib import sha256
@@ -21,12 +21,14 @@ class Outbox(Protocol):
         """Return the stored noisy value of a release, or None."""
         ...
 
-    def keep(self, entry: LedgerEntry, value: Tensor) -> None:
-        """Record a noisy value durably before it is sent; in full for secure noise.
+    def keep(self, entry: LedgerEntry, value: Tensor) -> Tensor:
+        """Record a noisy value durably, and return the one to send.
+
+        That is the recorded value if the release has one.
 
         Raises:
-            ReplayDivergedError: If different bytes were already recorded for this
-                release.
+            ReplayDivergedError: If the recorded value differs by more than rounding on
+                another platform explains.
         """
         ...
 

@@ -299,9 +299,7 @@ class GaussianRelease:
                 f"value: must fit {value.dtype} with noise of std {self.noise_std:g}, "
                 "got infinity; nothing was sent, but the budget is spent"
             )
-        if outbox is not None:
-            outbox.keep(entry, noised)
-        return noised
+        return noised if outbox is None else outbox.keep(entry, noised)
 
 
 def simulated_unit_noise(

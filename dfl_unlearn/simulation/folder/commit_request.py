@@ -38,6 +38,7 @@ _log = logging.getLogger(__name__)
 FINAL = "state/final.safetensors"
 PERSONAL = "state/personal.safetensors"
 LEDGER = "ledger.jsonl"
+SKETCH = "state-sketch.json"
 KEPT = "pre-request state kept:"
 _PLAN = "commit"
 _MANIFEST = "manifest.json"
@@ -154,7 +155,7 @@ def files_derived_from_forget_set(
     if attempts:
         for name in ("state", "personal", "released-*"):
             patterns.append(f"outcomes/*/{name}.safetensors")
-        patterns.append("reference/*/state.safetensors")
+        patterns += ["reference/*/state.safetensors", f"outcomes/*/{SKETCH}"]
     stay = {folder.path(place) for place in kept or ()}
     found = {file for one in patterns for file in folder.root.glob(one)}
     files = (folder.path(f.relative_to(folder.root).as_posix()) for f in found)

@@ -24,16 +24,31 @@ from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.extractors.with_features import replace_with_features
+from dfl_unlearn.data.fitted_transform import FittedTransform
 from dfl_unlearn.data.float_labels import distinct_integer_targets, to_classification
 from dfl_unlearn.data.peers import PeerData, count_matching_peer_names
 from dfl_unlearn.data.poisoning import BackdoorSettings
+from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import DflUnlearnError, MissingInputError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.folder.feature_verification import (
+    read_transform,
+    same_features_up_to_rounding,
+    source_fingerprint,
+    transform_tensors,
+)
+from dfl_unlearn.simulation.folder.platforms import (
+    replays_bitwise,
+    report_tolerance,
+    stored_platforms,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 
 def data_entry(data: PeerData) -> dict[str, Any]:
     """Return the manifest's data entry; samples are indexed as in ``data.store``."""
     recipe = None if data.recipe is None else dict(data.recipe)
+    transform = tensors_digest(transform_tensors(data))
     return {
         "recipe": recipe,
         "places": {} if recipe is None else _absolute_paths(recipe),
@@ -45,6 +60,7 @@ def data_entry(data: PeerData) -> dict[str, Any]:
             "classes": data.num_classes,
             **({} if data.classes is None else {"labels": list(data.classes)}),
         },
+        **({} if transform is None else {"transform": transform}),
         **forgotten_samples_entry(data),
     }
 
@@ -52,11 +68,14 @@ def data_entry(data: PeerData) -> dict[str, Any]:
 def forgotten_samples_entry(data: PeerData) -> dict[str, Any]:
     """Return the part of ``data_entry`` that a committed request changes."""
     vacated = [] if data.vacated is None else np.flatnonzero(data.vacated).tolist()
-    return {
+    entry = {
         "dropped": np.flatnonzero(~data.keep).tolist(),
         "vacated": vacated,
         "fingerprint": data.fingerprint(),
     }
+    if data.extractor is not None:
+        entry["source_fingerprint"] = source_fingerprint(data)
+    return entry
 
 
 def mark_forgotten(data: PeerData, known: Mapping[str, Any]) -> PeerData:
@@ -110,7 +129,13 @@ def rebuild_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
             ).into(data)
         if features is not None:
             asked = parse_dataclass_strict(FeatureOptions, features, "manifest.json")
-            data = replace_with_features(data, _locate_feature_extractor(folder, asked))
+            stored, fitted = read_transform(folder, known), None
+            if stored and not _computed_only_here(manifest):
+                fitted = FittedTransform(
+                    mean=stored.get("mean"), directions=stored.get("directions")
+                )
+            asked = _locate_feature_extractor(folder, asked)
+            data = replace_with_features(data, asked, fitted=fitted)
         return data
     # Version 0.1.0 always derived the number of classes from the largest label.
     options["num_classes"] = (manifest["model"] or {}).get("num_classes")
@@ -118,17 +143,26 @@ def rebuild_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
     return replace(data, labels_counted=bool(data.num_classes))
 
 
-def check_same_data(
+def verified_data(
     folder: RunFolder,
     manifest: Mapping[str, Any],
     data: PeerData,
+    model: FlatModel,
     error: type[DflUnlearnError],
-) -> None:
-    """Raise ``error`` if the data differ from those that the run was trained on."""
+) -> PeerData:
+    """Return the data; raise ``error`` if the run was not trained on them.
+
+    Features from another platform may differ by rounding.
+    """
     known = manifest["data"]
     found = data.fingerprint()
     if found == known["fingerprint"]:
-        return
+        return data
+    if data.extractor is not None and not _computed_only_here(manifest):
+        same = same_features_up_to_rounding(folder, manifest, data, model)
+        if same is not None:
+            report_tolerance(folder.root)
+            return same
     files = ", ".join(_locate_files(folder, known).values())
     remedy = (
         f"{validate.strip_control_chars(files)} has changed since training: restore "
@@ -146,6 +180,10 @@ def check_same_data(
         f"{folder.root}/manifest.json: data must have the fingerprint "
         f"{known['fingerprint'][:16]}..., got {found[:16]}...; {remedy}"
     )
+
+
+def _computed_only_here(manifest: Mapping[str, Any]) -> bool:
+    return replays_bitwise(stored_platforms(manifest["info"]), manifest["info"])
 
 
 def _describe_data(known: Mapping[str, Any]) -> str:

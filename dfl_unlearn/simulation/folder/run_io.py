@@ -40,6 +40,7 @@ from dfl_unlearn.engine.run import CarriedOut, TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
     DataMismatchError,
+    DflUnlearnError,
     InvalidArgumentError,
     NoiseStreamChangedError,
     StoreCorruptError,
@@ -53,16 +54,22 @@ from dfl_unlearn.simulation.folder.commit_request import (
     recover_commit,
 )
 from dfl_unlearn.simulation.folder.data_manifest import (
-    check_same_data,
     data_entry,
     mark_forgotten,
     rebuild_data,
     restore_peer_and_class_order,
+    verified_data,
 )
+from dfl_unlearn.simulation.folder.feature_verification import write_transform
 from dfl_unlearn.simulation.folder.format_version import FORMAT, NEXT, write_manifest
 from dfl_unlearn.simulation.folder.model_manifest import (
     read_model,
     write_initial_params,
+)
+from dfl_unlearn.simulation.folder.platforms import (
+    PLATFORMS,
+    stored_platforms,
+    with_this_platform,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.serialization import (
@@ -134,6 +141,7 @@ def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
     with folder.locked():
         remove_unused_ledger(folder)
         write_topology(folder, run.topology)
+        write_transform(folder, run.data)
         ledger = run.ledger.fork(folder.path(LEDGER))
         if run.history is not None:
             append_round_metrics(folder, run.history)
@@ -196,6 +204,10 @@ def write_finished_run(
         )
     state = state_digest(run.state)
     _log_mean_not_preserved(folder, run)
+    info = with_this_platform(
+        {**manifest["info"], **run.info, PLATFORMS: stored_platforms(manifest["info"])},
+        run.info.get(PLATFORMS, ()),
+    )
     write_manifest(
         folder,
         {
@@ -209,13 +221,14 @@ def write_finished_run(
             "ledger": list(run.ledger.head),
             "personal": personal_digest(run.personal),
             "versions": versions(),
-            "info": {**manifest["info"], **run.info},
+            "info": info,
         },
     )
     folder.finish(run.digest)
     return replace(
         run,
         folder=folder.root,
+        info={**run.info, PLATFORMS: info[PLATFORMS]},
         refusals=run.refusals.kept_in(folder.path(REFUSALS)),
         keyed=has_per_attempt_noise(manifest),
     )
@@ -278,8 +291,7 @@ def _read_finished_run(
 ) -> TrainedRun:
     manifest, state = read_manifest_and_state(folder)
     check_same_random_stream(folder, manifest)
-    data, model = read_data_and_model(folder, manifest, data, model)
-    check_same_data(folder, manifest, data, StoreCorruptError)
+    data, model = read_data_and_model(folder, manifest, data, model, StoreCorruptError)
     if tuple(state.params.shape) != (data.n, model.size):
         raise StoreCorruptError(
             f"{folder.root}/{FINAL}: params must have shape {(data.n, model.size)}, "
@@ -313,7 +325,7 @@ def _read_finished_run(
         rng=RngTree(config.seed),
         digest=_read_run_digest(folder, manifest),
         folder=folder.root,
-        info=manifest["info"],
+        info={**manifest["info"], PLATFORMS: stored_platforms(manifest["info"])},
         carried_out=read_applied_requests(manifest),
         ahead=int(manifest.get("ahead", 0)),  # absent in older folders
         personal=load_personal_state(folder, manifest, peers=data.n, size=model.size),
@@ -369,16 +381,17 @@ def read_data_and_model(
     manifest: Mapping[str, Any],
     data: PeerData | None,
     model: FlatModel | nn.Module | None,
+    error: type[DflUnlearnError] = DataMismatchError,
 ) -> tuple[PeerData, FlatModel]:
     """Return a run's data, with forgotten samples marked, and its model.
 
-    The caller must verify the data's fingerprint.
+    Raises ``error`` if the run was trained on other data.
     """
     data = rebuild_data(folder, manifest) if data is None else data
     data = restore_peer_and_class_order(data, manifest)
-    return mark_forgotten(data, manifest["data"]), read_model(
-        folder, manifest, model, data
-    )
+    model = read_model(folder, manifest, model, data)
+    data = mark_forgotten(data, manifest["data"])
+    return verified_data(folder, manifest, data, model, error), model
 
 
 def read_ledger(
@@ -494,7 +507,6 @@ def read_topology_data_model(path: str | Path) -> tuple[Topology, PeerData, Flat
     manifest = read_manifest(folder)
     with reraise_as_corruption(f"{folder.root}/manifest.json"):
         data, model = read_data_and_model(folder, manifest, None, None)
-        check_same_data(folder, manifest, data, DataMismatchError)
         return read_topology(folder, manifest), data, model
 
 
@@ -533,5 +545,5 @@ def initial_manifest(
         "keyed": True,
         "noise_self_check": list(noise_self_check()),
         "versions": versions(),
-        "info": {},
+        "info": {PLATFORMS: []},
     }

@@ -25,6 +25,12 @@ from dfl_unlearn.simulation.folder.commit_request import (
     KEPT,
     files_derived_from_forget_set,
 )
+from dfl_unlearn.simulation.folder.platforms import (
+    PLATFORMS,
+    replays_bitwise,
+    stored_platforms,
+    this_platform,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -75,7 +81,8 @@ class OutcomeFolder:
         # Written immediately: if the attempt crashes after drawing noise, its id, which
         # is part of the noise key, must not be given to another request.
         with together():
-            folder.write_json(f"{rel}/{ATTEMPT}", wanted)
+            here = [this_platform(run.info)]
+            folder.write_json(f"{rel}/{ATTEMPT}", {**wanted, PLATFORMS: here})
             asked = {"format": 1, **request_to_dict(request)}
             folder.write_json(f"{rel}/request.json", asked)
         folder.remove_leftovers(rel)
@@ -91,11 +98,17 @@ class OutcomeFolder:
 
         For an interrupted attempt, the fork replays the existing entries.
         """
+        known = self.folder.read_json(f"{self.rel}/{ATTEMPT}")
+        platforms = stored_platforms(known)
+        if (here := this_platform(run.info)) not in platforms:
+            both = sorted([*platforms, here])
+            self.folder.write_json(f"{self.rel}/{ATTEMPT}", {**known, PLATFORMS: both})
+        bitwise = replays_bitwise(platforms, run.info)
         if self.ledger_path.exists():
-            ledger = run.ledger.again(self.ledger_path)
+            ledger = run.ledger.again(self.ledger_path, bitwise=bitwise)
         else:
             ledger = run.ledger.fork(self.ledger_path)
-        ledger.outbox = FolderOutbox(self.folder, self.rel)
+        ledger.outbox = FolderOutbox(self.folder, self.rel, bitwise=bitwise)
         return ledger
 
     def note_pre_request_files(self, outcome: Outcome) -> Outcome:
@@ -246,6 +259,13 @@ def _attempt_identity(
     return plain
 
 
+def _without_platforms(attempt: object) -> object:
+    """Return a stored attempt's identity; any platform may continue the attempt."""
+    if not isinstance(attempt, dict):
+        return attempt
+    return {key: value for key, value in attempt.items() if key != PLATFORMS}
+
+
 def _is_interrupted_attempt(
     folder: RunFolder, rel: str, request: ForgetRequest, wanted: dict[str, Any]
 ) -> bool:
@@ -253,6 +273,6 @@ def _is_interrupted_attempt(
     return (
         not folder.path(f"{rel}/outcome.json").is_file()
         and folder.path(f"{rel}/{ATTEMPT}").is_file()
-        and folder.read_json(f"{rel}/{ATTEMPT}") == wanted
+        and _without_platforms(folder.read_json(f"{rel}/{ATTEMPT}")) == wanted
         and request_from_dict(folder.read_json(f"{rel}/request.json")) == request
     )

@@ -12,6 +12,7 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.ledger.composition import total_epsilon
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import MessageLog
@@ -20,10 +21,16 @@ from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import MissingInputError, RefusedError, StoreCorruptError
 from dfl_unlearn.simulation.folder.commit_request import (
+    SKETCH,
     finish_commit,
     record_commit_intent,
 )
 from dfl_unlearn.simulation.folder.data_manifest import forgotten_samples_entry
+from dfl_unlearn.simulation.folder.platforms import (
+    sketch,
+    stored_platforms,
+    with_this_platform,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -38,7 +45,14 @@ from dfl_unlearn.simulation.folder.run_io import (
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, OutcomeStatus
 from dfl_unlearn.unlearning.protocol_json import protocol_of
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_from_json
-from dfl_unlearn.unlearning.storage.attempts import OUTCOME_FORMAT, OutcomeFolder
+from dfl_unlearn.unlearning.storage.attempts import (
+    ATTEMPT,
+    OUTCOME_FORMAT,
+    OutcomeFolder,
+)
+from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
+
+_JOINT = ("joint", "view_joint", "transcript")
 
 
 def save_outcome(outcome: Outcome, folder: str | Path) -> Path:
@@ -128,6 +142,8 @@ def commit_outcome(
         manifest, present = read_manifest_and_state(folder)
         _check_not_stale(folder, outcome, present, stored_ledger_head(manifest))
         place = _ensure_saved(outcome, folder)
+        platforms = stored_platforms(folder.read_json(f"{place}/{ATTEMPT}"))
+        info = with_this_platform(manifest["info"], platforms)
         after = {
             **manifest,
             "forgotten": [*manifest["forgotten"], request_to_dict(outcome.request)],
@@ -138,7 +154,7 @@ def commit_outcome(
             "round": outcome.state.round,
             "ahead": ahead,
             "state": state_digest(outcome.state),
-            "info": {**manifest["info"], "requests": outcome.run.requests + 1},
+            "info": {**info, "requests": outcome.run.requests + 1},
             "carried_out": [
                 *manifest.get("carried_out", ()),
                 applied_request_to_dict(outcome.carried_out),
@@ -160,6 +176,7 @@ def commit_outcome(
         PrivacyLedger.load(
             folder.path(f"{place}/{LEDGER}"), expected_head=outcome.ledger.head
         )
+        _prepare_for_replay(outcome, folder, place)
         record_commit_intent(
             folder,
             manifest,
@@ -170,6 +187,34 @@ def commit_outcome(
         )
         finish_commit(folder)
     return read_run(folder.root, data=outcome.run.data, model=outcome.run.model)
+
+
+def _prepare_for_replay(outcome: Outcome, folder: RunFolder, at: str) -> None:
+    """Leave what a replay on another platform needs, as far as the guarantee covers it.
+
+    That is a sketch of the new state, and the released values if they are public at no
+    more than the certificate's epsilon. Both are removed by the next commit.
+    """
+    summary = {
+        "format": 1,
+        "state": state_digest(outcome.state),
+        "sums": sketch(outcome.state.params).tolist(),
+    }
+    folder.write_json(f"{at}/{SKETCH}", summary, private=True)
+    ledger, claim = outcome.ledger, outcome.certificate
+    new = ledger.entries[len(outcome.run.ledger.entries) :]
+    covered = (
+        claim is not None
+        and claim.epsilon is not None
+        and all(e.seen_by("public") and e.scope in _JOINT for e in new)
+        and all(
+            total_epsilon([e for e in new if e.owner == owner], claim.delta or 0.0)
+            <= claim.epsilon * (1 + 1e-6)  # the total is rounded up
+            for owner in {entry.owner for entry in new}
+        )
+    )
+    if not covered:
+        FolderOutbox(folder, at).remove_simulated_values(new)
 
 
 def _check_not_stale(

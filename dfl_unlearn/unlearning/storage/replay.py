@@ -4,6 +4,9 @@ A lost state can be recovered by repeating training up to the request. The same 
 on the same state with the same keys gives the same ledger entries, released bytes and
 state, each of which is compared with the stored record. No budget is spent and nothing
 is written; values with secure noise are read from storage.
+
+On another platform the stored releases are used, and the state is compared with a
+sketch. Only the last request has these, since earlier ones depend on its forget set.
 """
 
 from collections.abc import Sequence
@@ -11,12 +14,23 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
+import torch
 
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.ledger.entries import Attempt, LedgerEntry
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.errors import InputFileError, ReplayDivergedError
+from dfl_unlearn.simulation.folder.commit_request import SKETCH
+from dfl_unlearn.simulation.folder.platforms import (
+    TOLERANCE,
+    relative_distance,
+    replays_bitwise,
+    report_tolerance,
+    sketch,
+    stored_platforms,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -69,7 +83,8 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
 
     Returns:
         The outcome, whose state, ledger entries and releases are bitwise identical to
-        the committed ones. ``outcome.as_run()`` is the run after the request.
+        the committed ones, or within a tolerance if another platform took part.
+        ``outcome.as_run()`` is the run after the request.
     """
     place = RunFolder(folder)
     found = [x for x in committed_requests(folder) if x.request_id == request_id]
@@ -79,8 +94,11 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
             "its requests are named in manifest.json under committed"
         )
     entry = found[-1]
-    before = f"the state before {request_id}"
-    _check_digest(run, before, state_digest(run.state), entry.base)
+    info = read_manifest(place)["info"]
+    bitwise = replays_bitwise(stored_platforms(info), info)
+    if bitwise or run.state.round != entry.round:
+        before = f"the state before {request_id}"
+        _check_digest(run, before, state_digest(run.state), entry.base)
     known = place.read_json(f"{entry.at}/outcome.json")
     attempt = place.read_json(f"{entry.at}/attempt.json")
     charged = PrivacyLedger.load(
@@ -88,8 +106,8 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
         budget=run.config.privacy_budget,
         expected_head=stored_ledger_head(known),
     )
-    ledger = charged.rewound(int(attempt["ledger"][0]) + 1)
-    ledger.outbox = FolderOutbox(place, entry.at, read_only=True)
+    ledger = charged.rewound(int(attempt["ledger"][0]) + 1, bitwise=bitwise)
+    ledger.outbox = FolderOutbox(place, entry.at, read_only=True, bitwise=bitwise)
     key = str(known.get("attempt", ""))  # none in folders of version 0.1.0
     new = charged.entries[len(ledger.entries) :]
     ledger.attempt = _attempt_from_entries(new, key, request_id) if key else None
@@ -109,10 +127,31 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
             f"{request_id}: must produce {len(charged.entries)} ledger entries as "
             f"before, got {len(ledger.entries)}; use the version that committed it"
         )
-    _check_digest(
-        run, f"{request_id}: the result", state_digest(outcome.state), entry.state
-    )
+    result = state_digest(outcome.state)
+    if bitwise or outcome.state.round != known["round"]:
+        _check_digest(run, f"{request_id}: the result", result, entry.state)
+    elif result != entry.state:
+        _check_sketch(place, entry, outcome)
+        report_tolerance(place.root)
     return replace(outcome, attempt=key)
+
+
+def _check_sketch(folder: RunFolder, entry: CommittedRequest, outcome: Outcome) -> None:
+    """Raise if a replayed state is far from the committed one's sketch, if stored."""
+    rel = f"{entry.at}/{SKETCH}"
+    if not folder.path(rel).is_file():
+        return
+    with reraise_as_corruption(folder.path(rel)):
+        known = folder.read_json(rel)
+        if (known["format"], known["state"]) != (1, entry.state):
+            raise ValueError("the sketch of another state")
+        stored = torch.tensor(known["sums"], dtype=torch.float64)
+    if (off := relative_distance(sketch(outcome.state.params), stored)) > TOLERANCE:
+        raise ReplayDivergedError(
+            f"replay: {entry.request_id}: the result must be within {TOLERANCE:g} of "
+            f"the committed state, relative to its norm, got {off:.3g}; use the data, "
+            "versions and processor type that committed it"
+        )
 
 
 def _attempt_from_entries(

@@ -1,30 +1,30 @@
-"""Bitwise recovery of a run whose state after committed requests was lost.
+"""Recovery of a run whose state after committed requests was lost.
 
 Training is repeated from a pre-request checkpoint, or from the first round, up to each
 request. The request is then replayed with its original keys, and every intermediate
 state must match its stored digest. No budget is spent and nothing is sent again: the
-same noise produces the same bytes.
+same noise produces the same bytes. On another platform, see ``storage.replay``.
 """
 
+import logging
 import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-from numpy.typing import NDArray
-
 from dfl_unlearn._core.files.atomic_write import sync_folder
-from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.personal_state import flatten_personal_state, personal_digest
 from dfl_unlearn.engine.rounds.evaluation_history import history_to_rows
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.training.loop import train
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
     CorruptStateError,
+    DataMismatchError,
     InputFileError,
+    ReplayDivergedError,
     ResumeWouldUndoUnlearningError,
 )
 from dfl_unlearn.models.flat import FlatModel
@@ -32,6 +32,10 @@ from dfl_unlearn.simulation.folder.checkpoint import (
     load_latest_checkpoint,
     write_checkpoint,
 )
+from dfl_unlearn.simulation.folder.commit_request import PERSONAL, SKETCH
+from dfl_unlearn.simulation.folder.feature_verification import data_before_requests
+from dfl_unlearn.simulation.folder.format_version import write_manifest
+from dfl_unlearn.simulation.folder.platforms import TOLERANCE, loss_distance
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_ledger, request_from_dict
 from dfl_unlearn.simulation.folder.topology_and_history import (
@@ -41,6 +45,8 @@ from dfl_unlearn.simulation.folder.topology_and_history import (
 from dfl_unlearn.simulation.resuming import UnfinishedRun, open_for_resuming
 from dfl_unlearn.simulation.simulator import resume
 from dfl_unlearn.unlearning.storage.replay import replay_request
+
+_log = logging.getLogger(__name__)
 
 
 def resume_and_replay_requests(
@@ -84,20 +90,35 @@ def _rebuild_checkpoint(lost: UnfinishedRun, execution: ExecutionConfig) -> None
     before = replace(
         lost,
         topology=read_topology(folder, begun),
-        data=_data_before_requests(lost.data, requests),
+        data=data_before_requests(lost.data, requests),
         manifest=begun,
     )
     known = replace(before.identity, data=before.data.fingerprint())
-    run = _train_until_request(
-        before, None, load_latest_checkpoint(folder, known), 0, execution
-    )
+    try:
+        start = load_latest_checkpoint(folder, known)
+    except DataMismatchError:
+        if lost.bitwise:
+            raise
+        start = None  # it has the fingerprint of another platform's features
+    history = read_round_metrics(folder, lost.config)
+    run = _train_until_request(before, None, start, 0, execution)
+    losses = [loss_distance(run.history, history)]
     for request, entry in zip(requests, manifest["committed"], strict=True):
         if run.state.round < entry["round"]:
             run = _train_until_request(
                 before, run, None, int(entry["round"]), execution
             )
+            losses.append(loss_distance(run.history, history))
         run = replay_request(run, folder.root, request.request_id).as_run()
-    history = read_round_metrics(folder, lost.config)
+    last = manifest["committed"][-1]
+    if state_digest(run.state) != last["state"]:
+        if not folder.path(f"{last['at']}/{SKETCH}").is_file():
+            _check_losses(folder, max(filter(None, losses), default=0.0))
+        lost = lost.continued_here()
+        if manifest.get("personal") and run.personal:  # it is tied to the state's bits
+            folder.write_tensors(PERSONAL, flatten_personal_state(run.personal))
+            digest = personal_digest(run.personal)
+            write_manifest(folder, {**lost.manifest, "personal": digest})
     rows = [] if history is None else history_to_rows(history)
     write_checkpoint(
         folder,
@@ -109,6 +130,21 @@ def _rebuild_checkpoint(lost: UnfinishedRun, execution: ExecutionConfig) -> None
         lost.identity,
         ledger=read_ledger(folder, manifest, lost.config).head,
         keep=2,
+    )
+
+
+def _check_losses(folder: RunFolder, distance: float) -> None:
+    """Verify a replay by its losses, for lack of a sketch of the committed state."""
+    if distance > TOLERANCE:
+        raise ReplayDivergedError(
+            f"replay: the losses of training must be within {TOLERANCE:g} of those in "
+            f"{folder.root}/results.jsonl, relative to their norm, got {distance:.3g}; "
+            "use the data, versions and processor type that trained it"
+        )
+    _log.warning(
+        "%s has no sketch of its committed state, so only the ledger and the losses of "
+        "training verify the restored one",
+        folder.root,
     )
 
 
@@ -134,17 +170,3 @@ def _train_until_request(
     return replace(
         trained, info=info, carried_out=run.carried_out, personal=run.personal
     )
-
-
-def _data_before_requests(data: PeerData, requests: list[ForgetRequest]) -> PeerData:
-    """Return the data with the requests' forgotten samples restored."""
-    bare = replace(data, dropped=None, vacated=None)
-    asked = np.zeros(len(data.store), dtype=np.bool_)
-    for request in requests:
-        asked |= request.mask(bare)
-
-    def left(marks: NDArray[np.bool_] | None) -> NDArray[np.bool_] | None:
-        rest = None if marks is None else marks & ~asked
-        return rest if rest is not None and rest.any() else None
-
-    return replace(data, dropped=left(~data.keep), vacated=left(data.vacated))

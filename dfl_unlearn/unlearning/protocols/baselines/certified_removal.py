@@ -21,7 +21,6 @@ from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
@@ -48,6 +47,7 @@ from dfl_unlearn.models.curvature.newton import NewtonPath, newton_minimize
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.folder.platforms import TOLERANCE, relative_distance
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
@@ -159,7 +159,8 @@ class CertifiedRemoval(HiddenGradient):
             status=status_from_assumptions(assumptions, adaptive=request.adaptive),
             assumptions=tuple(each.name for each in assumptions),
         )
-        assert torch.equal(told, tilted.noise - left)
+        # A release stored on another platform has that platform's rounding.
+        assert relative_distance(tilted.noise - left, told) <= TOLERANCE
         theta = path.theta.to(run.state.params)
         transport.broadcast(request.requester, "model", theta.nbytes, "tree")
         run.ledger.commit(request.request_id)
