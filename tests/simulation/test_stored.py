@@ -512,6 +512,7 @@ def test_a_commit_removes_what_was_made_with_the_data(run):
         "state/final.safetensors",
         "weights.safetensors",
         "reference/r1/state.safetensors",  # retrained without the data
+        "outcomes/r1.newton-fisher/released-0.safetensors",  # public and certified
     }
     assert not files(run, "record/*")
     assert load_outcomes(again(run)) == []

@@ -10,7 +10,7 @@ step is idempotent. For the reasons see
 
 import logging
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ from dfl_unlearn.errors import (
     StoreWriteError,
 )
 from dfl_unlearn.simulation.folder.format_version import NEXT, write_manifest
+from dfl_unlearn.simulation.folder.platforms import sketch
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 _log = logging.getLogger(__name__)
@@ -52,12 +53,16 @@ def record_commit_intent(
     at: str,
     detail: str,
     keep_checkpoints: bool,
+    remove: Sequence[str] = (),
 ) -> None:
-    """Record the intent to commit an attempt; ``finish_commit`` executes it."""
+    """Record the intent to commit an attempt; ``finish_commit`` executes it.
+
+    ``remove`` lists files of the attempt that must not outlast the commit.
+    """
     files_derived_from_forget_set(
         folder
     )  # rejects symbolic links before anything is changed
-    plan = {"at": at, "keep": keep_checkpoints, "detail": detail}
+    plan = {"at": at, "keep": keep_checkpoints, "detail": detail, "remove": [*remove]}
     write_manifest(folder, {**manifest, NEXT: {**after, _PLAN: plan}})
 
 
@@ -99,6 +104,11 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
     _copy_personal_state(folder, f"{at}/personal.safetensors", after.get("personal"))
     folder.write_json("done.json", {"digest": after["state"], "format": 1})
     folder.remove_leftovers()  # may hold states, too
+    sums = sketch(folder.read_tensors(FINAL)["params"]).tolist()
+    summary = {"format": 1, "state": after["state"], "sums": sums}
+    folder.write_json(f"{at}/{SKETCH}", summary, private=True)
+    if remove := coming[_PLAN].get("remove"):  # absent in older folders
+        _unlink(folder, [folder.path(rel) for rel in remove])
     own = folder.read_json(f"{at}/outcome.json")["reference"]
     before = files_derived_from_forget_set(
         folder, kept=[place for place in (at, own) if place]

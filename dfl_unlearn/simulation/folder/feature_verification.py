@@ -86,7 +86,8 @@ def source_fingerprint(data: PeerData) -> str:
     facts: list[object] = [_raw_inputs_digest(data), known.value, known.source]
     facts += [known.state, *((str(b.inputs.dtype), *b.inputs.shape) for b in batches)]
     digest = sha256(repr(facts).encode())
-    for array in (*(b.labels for b in batches), data.offsets, data.keep, data.counted):
+    arrays = [batch.labels.numpy() for batch in batches]
+    for array in (*arrays, data.offsets, data.keep, data.counted):
         digest.update(raw_bytes(array))
     return digest.hexdigest()
 

@@ -136,7 +136,9 @@ def _processor_and_libraries() -> str:
     results = sha256()
     with limited_threads(1), torch.autocast("cpu", enabled=False):
         for dtype in (np.float32, np.float64):
-            rows = (np.arange(1, 4088) * 0.618034 % 1).reshape(61, 67).astype(dtype)
+            rows: Any = (
+                (np.arange(1, 4088) * 0.618 % 1 + 1).astype(dtype).reshape(61, 67)
+            )
             x = torch.from_numpy(rows)
             of_numpy = rows @ rows.T, np.exp(rows), np.log(rows)
             for value in (*of_numpy, x @ x.T, x.log_softmax(1), x.tanh(), x.sum(1)):

@@ -21,13 +21,11 @@ from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import MissingInputError, RefusedError, StoreCorruptError
 from dfl_unlearn.simulation.folder.commit_request import (
-    SKETCH,
     finish_commit,
     record_commit_intent,
 )
 from dfl_unlearn.simulation.folder.data_manifest import forgotten_samples_entry
 from dfl_unlearn.simulation.folder.platforms import (
-    sketch,
     stored_platforms,
     with_this_platform,
 )
@@ -176,7 +174,6 @@ def commit_outcome(
         PrivacyLedger.load(
             folder.path(f"{place}/{LEDGER}"), expected_head=outcome.ledger.head
         )
-        _prepare_for_replay(outcome, folder, place)
         record_commit_intent(
             folder,
             manifest,
@@ -184,23 +181,18 @@ def commit_outcome(
             at=place,
             detail=f"{outcome.request.request_id} by {outcome.label}",
             keep_checkpoints=keep_checkpoints,
+            remove=_uncovered_releases(outcome, folder, place),
         )
         finish_commit(folder)
     return read_run(folder.root, data=outcome.run.data, model=outcome.run.model)
 
 
-def _prepare_for_replay(outcome: Outcome, folder: RunFolder, at: str) -> None:
-    """Leave what a replay on another platform needs, as far as the guarantee covers it.
+def _uncovered_releases(outcome: Outcome, folder: RunFolder, at: str) -> list[str]:
+    """Return the files of releases that could reveal more than the certificate allows.
 
-    That is a sketch of the new state, and the released values if they are public at no
-    more than the certificate's epsilon. Both are removed by the next commit.
+    They may stay if they are jointly public at no more than its epsilon. Values with
+    secure noise always stay, since a replay cannot do without them.
     """
-    summary = {
-        "format": 1,
-        "state": state_digest(outcome.state),
-        "sums": sketch(outcome.state.params).tolist(),
-    }
-    folder.write_json(f"{at}/{SKETCH}", summary, private=True)
     ledger, claim = outcome.ledger, outcome.certificate
     new = ledger.entries[len(outcome.run.ledger.entries) :]
     covered = (
@@ -213,8 +205,7 @@ def _prepare_for_replay(outcome: Outcome, folder: RunFolder, at: str) -> None:
             for owner in {entry.owner for entry in new}
         )
     )
-    if not covered:
-        FolderOutbox(folder, at).remove_simulated_values(new)
+    return [] if covered else FolderOutbox(folder, at).simulated_files(new)
 
 
 def _check_not_stale(

@@ -84,12 +84,11 @@ class FolderOutbox:
             self._write(entry, value)
         return value
 
-    def remove_simulated_values(self, entries: tuple[LedgerEntry, ...]) -> None:
-        """Remove the stored values of those releases whose noise can be regenerated."""
-        for entry in entries:
-            file = self._known.get(entry.release_id, {}).get("file")
-            if file is not None and entry.noise_mode == "simulated":
-                self._folder.path(f"{self._rel}/{file}").unlink(missing_ok=True)
+    def simulated_files(self, entries: tuple[LedgerEntry, ...]) -> list[str]:
+        """Return the paths of those releases' values whose noise can be regenerated."""
+        names = {e.release_id for e in entries if e.noise_mode == "simulated"}
+        files = (row["file"] for name, row in self._known.items() if name in names)
+        return [f"{self._rel}/{file}" for file in files if file is not None]
 
     def _check_rounding_only(
         self,
