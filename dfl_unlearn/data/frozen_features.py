@@ -151,6 +151,7 @@ def _replace_inputs(
         feature_bound=feature_bound,
         norm_bound=None,  # it referred to the old inputs
         recipe=None,
+        transform=None,
         extractor=source,
         condition=condition,
         triggered=None,

@@ -24,6 +24,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.backdoor_trigger import Backdoor
 from dfl_unlearn.data.batch import TensorBatch, check_values
 from dfl_unlearn.data.datasets import Dataset, datasets
+from dfl_unlearn.data.fitted_transform import FittedTransform
 from dfl_unlearn.data.formats.document_bytes_and_dates import earliest_date
 from dfl_unlearn.data.formats.in_memory import Rows
 from dfl_unlearn.data.from_peer_arrays import assemble_peer_data
@@ -97,6 +98,7 @@ class PeerData:
             so that the others train as before. Used to measure influence; never stored.
         feature_map: Hash of the public inputs of the feature map, if there is no
             recipe. It ensures that different maps get different noise.
+        transform: The centring and whitening that ``with_features`` fitted, or None.
 
     Example:
         >>> import torch
@@ -130,6 +132,7 @@ class PeerData:
     triggered: TensorBatch | None = None
     idle: tuple[int, ...] = ()
     feature_map: str | None = None
+    transform: FittedTransform | None = None
 
     def __post_init__(self) -> None:
         """Validate the layout of the store and every sample."""

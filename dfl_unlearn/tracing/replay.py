@@ -13,6 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.progress import counted
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.backend import make_local_backend
@@ -111,7 +112,8 @@ class Replay:
             ),
             start,
         )
-        for t in range(start.round, start.round + rounds):
+        steps = range(start.round, start.round + rounds)
+        for t in counted(steps, "replaying", "rounds"):
             backend.advance(t)
             yield backend.gather()
 

@@ -32,6 +32,7 @@ from dfl_unlearn.data.extractors.torch_modules import (
     hash_tensors,
     torchvision_extractor,
 )
+from dfl_unlearn.data.fitted_transform import FittedTransform, inputs_digest
 from dfl_unlearn.data.formats.document_bytes_and_dates import texts_to_padded_bytes
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
@@ -63,11 +64,13 @@ def replace_with_features(
     *,
     own: Callable[..., Any] | None = None,
     public: Any = None,
+    fitted: FittedTransform | None = None,
 ) -> PeerData:
     """Return the data with its inputs replaced by unit-norm features.
 
     ``own`` is a module or function to use instead of the one that ``options`` names.
     ``public`` holds inputs that belong to no peer, for centring and whitening.
+    ``fitted`` is a stored run's transform, which is used instead of fitting one.
     """
     if data.extractor is not None:
         raise DataError(
@@ -94,12 +97,17 @@ def replace_with_features(
     batches = [data.store, data.test, *(data.own_tests or ()), *triggered]
     parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
     features = extract_features(extractor, parts, options, texts=data.texts)
-    mapped = _fit_unit_ball_map(
-        None if centre is None else features.pop(), options.whiten
-    )
+    centring = None if centre is None else features.pop()
+    fitted = fitted or _fit_transform(centring, options.whiten)
+    mapped = _unit_ball_map(fitted.mean, fitted.directions)
     store, test, *others = (
         TensorBatch(mapped(x), batch.labels)
         for x, batch in zip(features, batches, strict=True)
+    )
+    fitted = replace(
+        fitted,
+        source=inputs_digest(data.store, data.test, *(data.own_tests or ())),
+        result=inputs_digest(store, test, *others[: len(data.own_tests or ())]),
     )
     recipe = None
     if data.recipe is not None and extractor.again is not None and public is None:
@@ -120,6 +128,7 @@ def replace_with_features(
         if recipe
         else _feature_map_hash(extractor.again or options, own, given),
         texts=False,
+        transform=fitted,
     )
 
 
@@ -254,11 +263,10 @@ def _backdoored_test_images(data: PeerData) -> list[TensorBatch]:
     return [TensorBatch(images, data.test.labels[index])]
 
 
-def _fit_unit_ball_map(public: Tensor | None, whiten: int | None) -> Network:
-    """Return a map from features ``(R, K)`` to float64 vectors of norm at most 1.
+def _fit_transform(public: Tensor | None, whiten: int | None) -> FittedTransform:
+    """Return the mean of the features ``public``, and ``whiten`` principal components.
 
-    The mean of the features ``public`` is subtracted, and ``whiten`` of their principal
-    components are kept. None disables either step.
+    None disables either step.
     """
     mean, directions = None, None
     if public is not None:
@@ -266,6 +274,11 @@ def _fit_unit_ball_map(public: Tensor | None, whiten: int | None) -> Network:
         mean = torch.from_numpy(public.double().numpy().mean(axis=0))
         if whiten is not None:
             directions = _whitening_matrix(public.double() - mean, whiten)
+    return FittedTransform(mean=mean, directions=directions)
+
+
+def _unit_ball_map(mean: Tensor | None, directions: Tensor | None) -> Network:
+    """Return a map from features ``(R, K)`` to float64 vectors of norm at most 1."""
 
     def mapped(features: Tensor) -> Tensor:
         x = features.double() if mean is None else features.double() - mean
