@@ -87,6 +87,7 @@ def curves(settings: Settings, seed: int) -> pd.DataFrame:
             if name in schedules
             else None,
             evaluate_every=settings.evaluate_every,
+            evaluate_rows="all",
         )
         run = simulate(regular if name == STATIC else "complete", data, model, config)
         found[name] = pd.Series(run.history.accuracy.mean(axis=1), run.history.rounds)

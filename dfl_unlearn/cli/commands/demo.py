@@ -182,6 +182,6 @@ def _server_baselines_example() -> "ProtocolComparison":
 def _head_on_features_example() -> "ProtocolComparison":
     from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
 
-    data = PeerData.load("digits", peers=8).with_features("random", width=256)
-    run = simulate("ring", data, "head", rounds=60)
+    data = PeerData.load("digits", peers=4).with_features("random", width=200)
+    run = simulate("ring", data, "head", rounds=30)
     return compare(run, ForgetRequest.class_(3), ["newton-fisher", "retrain"])

@@ -6,6 +6,7 @@ colour map darkens monotonically, so it also works in greyscale.
 
 from collections.abc import Mapping, Sequence
 from functools import cache
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,6 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 from numpy.typing import NDArray
-from scipy.optimize import isotonic_regression
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer_id
@@ -158,7 +158,13 @@ def separate_labels(
     order = np.argsort(values, kind="stable")
     steps = gap * np.arange(len(values))
     # Least squares with a minimum gap is isotonic regression on values minus steps.
-    moved = isotonic_regression(values[order] - steps).x
+    # SciPy has it, but importing its optimizers takes as long as drawing a figure.
+    pools: list[list[float]] = []
+    for value in (values[order] - steps).tolist():
+        pools.append([value])
+        while len(pools) > 1 and fmean(pools[-2]) > fmean(pools[-1]):
+            pools[-2:] = [pools[-2] + pools[-1]]
+    moved = np.array([fmean(pool) for pool in pools for _ in pool])
     room = high - (steps[-1] if len(steps) else 0.0)
     placed: NDArray[np.float64] = np.clip(moved, low, max(low, room)) + steps
     result = np.empty_like(placed)

@@ -1,15 +1,16 @@
 """Format version of a manifest: the lowest that no released version can misread.
 
-Version 0.1.0 reads format 1 and ignores unknown entries. Format 2 has the same entries
-but signals that some of them must not be ignored; see ``docs/run-folder.md``.
+Readers ignore unknown entries. Formats 2 and 3 signal that some entries must not be
+ignored; without them an entry keeps its older meaning. See ``docs/run-folder.md``.
 """
 
 from collections.abc import Mapping
 from typing import Any
 
+from dfl_unlearn.engine.scoring.curve_samples import CURVE
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
-FORMAT = 2
+FORMAT = 3
 NEXT = "next"
 
 
@@ -22,10 +23,13 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     if manifest.get(NEXT):  # any reader of the folder would complete this commit
         coming = _with_format_version(manifest[NEXT])
         return {**manifest, NEXT: coming, "format": coming["format"]}
+    arithmetic = set(manifest["info"].get("arithmetic", ()))
+    if {CURVE, "precision"} & arithmetic or "transform" in manifest["data"]:
+        return {**manifest, "format": 3}
     later = (
         manifest.get("start")
         or {"backdoor", "features"} & set(manifest["data"]["recipe"] or ())
         or {"left", "server"} & set(manifest["topology"])
         or any(past.get("departure") == "leave" for past in manifest["forgotten"])
     )
-    return {**manifest, "format": FORMAT if later else 1}
+    return {**manifest, "format": 2 if later else 1}

@@ -456,9 +456,9 @@ def read_manifest(folder: RunFolder) -> dict[str, Any]:
     recover_commit(folder)
     manifest: dict[str, Any] = folder.read_json("manifest.json")
     with reraise_as_corruption(f"{folder.root}/manifest.json"):
-        if manifest.get("format") not in (1, FORMAT):
+        if manifest.get("format") not in range(1, FORMAT + 1):
             raise StoreCorruptError(
-                f"{folder.root}/manifest.json: format must be 1 or {FORMAT}, got "
+                f"{folder.root}/manifest.json: format must be 1 to {FORMAT}, got "
                 f"{validate.safe_repr(manifest.get('format'))}; read it with the "
                 "version that wrote it"
             )
