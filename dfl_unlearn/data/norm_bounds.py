@@ -75,7 +75,8 @@ def rounding_tolerance(inputs: Tensor) -> float:
 def max_squared_norm(inputs: Tensor) -> float:
     """Return the largest squared sample norm after conversion to floats; 0 if empty."""
     largest = 0.0
-    for part in inputs.split(4096) if len(inputs) else ():
+    rows = max(16, 2**17 // max(1, inputs[:1].numel()))  # stays in the cache
+    for part in inputs.split(rows) if len(inputs) else ():
         x = as_float_inputs(part, torch.float64).reshape(len(part), -1)
         largest = max(largest, float(x.square().sum(1).max()))
     return largest

@@ -7,7 +7,6 @@ product to its last. The last bits of results depend on the compiler and the pro
 import ctypes
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import astuple
 from typing import NamedTuple
 
 import numpy as np
@@ -279,7 +278,7 @@ def _workspace(library: ctypes.CDLL, model: _Model) -> _Workspace:
 
 
 def _build_model_struct(program: LayerProgram, item_size: int) -> _Model:
-    operations = [_Operation(*astuple(op)) for op in program.operations]
+    operations = [_Operation(*vars(op).values()) for op in program.operations]
     table = (_Operation * len(operations))(*operations)
     loss = _LOSSES.index(program.loss)
     return _Model(program.size, loss, len(table), item_size, table)

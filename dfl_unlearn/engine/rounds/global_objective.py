@@ -1,6 +1,7 @@
 """The global objective that the peers minimize jointly."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -48,8 +49,9 @@ def training_residual(
 def _gradient_norm(
     model: FlatModel, data: PeerData, weighting: str, theta: Tensor
 ) -> float:
+    objective = replace(network_objective(model, data, weighting), reused=False)
     with phase("measuring the training residual"):
-        return float(network_objective(model, data, weighting).gradient(theta).norm())
+        return float(objective.gradient(theta).norm())
 
 
 def objective_sample_weights(data: PeerData, weighting: str) -> NDArray[np.float64]:

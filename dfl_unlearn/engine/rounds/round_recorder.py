@@ -9,8 +9,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.norm_bounds import max_squared_norm
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
@@ -154,10 +154,7 @@ def _smoothness_bound(setup: EngineSetup) -> Assumption | None:
     model = setup.model
     if not model.convex:
         return None
-    largest = 0.0
-    for part in setup.data.store.inputs.split(4096):
-        x = as_float_inputs(part.reshape(len(part), -1), torch.float64)
-        largest = max(largest, float(x.square().sum(1).max()))
+    largest = max_squared_norm(setup.data.store.inputs)
     bias = any(name.endswith("bias") for name in model.segments)
     found = model.constants(
         math.sqrt(largest + bias) or 1.0, clip_norm=setup.config.clip_norm

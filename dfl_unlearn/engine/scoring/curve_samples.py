@@ -1,7 +1,7 @@
 """The subset of the test set on which the training curve is measured by default.
 
-Between two evaluations a peer trains on a known number of samples. The curve uses a
-fifth as many test samples, and at least ``LEAST``, evenly spaced by label. All peers
+Between two evaluations a peer trains on a known number of samples. The curve uses an
+eighth as many test samples, and at least ``LEAST``, evenly spaced by label. All peers
 and all points share them, except the last point, which uses the whole test set.
 """
 
@@ -12,10 +12,10 @@ from dfl_unlearn.engine.config import SimulationConfig
 CURVE = "curve_test_samples"
 """Key in a run's arithmetic: the size of the subset. Absent if there is no subset."""
 
-LEAST = 200
+LEAST = 128
 SMALL_TEST_SET = 500
 """Test sets up to this size are always used in full."""
-_TRAINED_PER_TESTED = 5
+_TRAINED_PER_TESTED = 8
 
 
 def curve_subset_size(data: PeerData, config: SimulationConfig) -> int | None:

@@ -44,8 +44,7 @@ SHARE = 0.8  # fraction of the available memory that may be used
 # with a GPU build, which touches more memory at startup.
 WORKER_BYTES = (194 * 10**6, 400 * 10**6)
 RAY_BYTES = 350 * 10**6  # Ray's own processes, as measured
-_CACHE_BYTES = 2**29  # limit on float64 inputs cached by curvature.operators
-_SLICE_BYTES = 2**25  # larger inputs are converted in slices
+_SLICE_BYTES = 2**25  # inputs are converted to float64 in slices
 _FEWER = "fewer peers or a smaller model"
 _BOUND = "mode='norm_bound'"
 
@@ -293,8 +292,7 @@ def _finalization_memory(
     """Estimate the end of training: the residual and the digest."""
     inputs = 0
     if "training_residual" in config.record.parts:
-        inputs = 8 * data.store.inputs.numel()
-        inputs = inputs if inputs <= _CACHE_BYTES else _SLICE_BYTES
+        inputs = min(8 * data.store.inputs.numel(), _SLICE_BYTES)
     return MemoryComponent(
         name="residual and digest at the end",
         nbytes=copies + inputs,

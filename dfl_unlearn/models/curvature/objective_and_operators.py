@@ -73,13 +73,15 @@ class Objective:
     """A weighted sum of losses plus the model's l2 term.
 
     ``inputs`` is ``(R, ...)``, ``labels`` ``(R,)`` and ``weights`` ``(R,)`` float64, >=
-    0. Samples with weight 0 are skipped.
+    0. Samples with weight 0 are skipped. Without ``reused``, their float64 copy is not
+    kept for later calls.
     """
 
     model: FlatModel
     inputs: Tensor
     labels: Tensor
     weights: NDArray[np.float64]
+    reused: bool = True
 
     @cached_property
     def rows(self) -> int:
@@ -167,7 +169,7 @@ class Objective:
         kept = np.flatnonzero(self.weights > 0)
         size = self.model.rows_at_a_time
         width = math.prod(self.inputs.shape[1:])
-        passing = len(kept) * width * 8 > _CACHE_BYTES
+        passing = not self.reused or len(kept) * width * 8 > _CACHE_BYTES
         chunks = _Float64Chunks(
             self.inputs, self.labels, self.weights, kept, size, passing
         )

@@ -55,20 +55,20 @@ def evaluated(monkeypatch):
 def test_the_curve_uses_the_stated_subset_and_the_last_round_all_samples():
     run, shorter = train(), train(replace(CONFIG, rounds=4))
     subset = run.curve_test_set
-    assert sorted(subset.labels.bincount().tolist()) == [66, 67, 67]
+    assert sorted(subset.labels.bincount().tolist()) == [42, 43, 43]
     np.testing.assert_array_equal(run.history.accuracy[1], accuracy(shorter, subset))
     np.testing.assert_array_equal(run.history.accuracy[-1], accuracy(run, DATA.test))
     assert describe_curve_test_samples(run) == (
-        "measured on 200 of 1,100 test samples, and the last round on all"
+        "measured on 128 of 1,100 test samples, and the last round on all"
     )
 
 
 @pytest.mark.parametrize(
     ("settings", "size"),
     [
-        ({}, 200),
-        ({"evaluate_every": 20, "local": LocalSteps(steps=5, batch_size=20)}, 400),
-        ({"evaluate_every": 60, "local": LocalSteps(steps=5, batch_size=20)}, None),
+        ({}, 128),
+        ({"evaluate_every": 20, "local": LocalSteps(steps=5, batch_size=20)}, 250),
+        ({"evaluate_every": 90, "local": LocalSteps(steps=5, batch_size=20)}, None),
         ({"evaluate_rows": "all"}, None),
         ({"evaluate_rows": 700}, None),
         ({"patience": 2}, None),
@@ -127,19 +127,19 @@ def test_neither_a_table_nor_a_report_reads_the_curve_of_a_reference(
     result = compare(run, REQUEST, ["fine-tune"])
     assert "(retrained)" in str(result)
     page = result.write_report(tmp_path / "report.html").read_text()
-    assert "measured on 200 of 1,100 test samples" in page
+    assert "measured on 128 of 1,100 test samples" in page
     assert evaluated == [6]
 
 
 def test_a_hard_subset_is_not_taken_for_a_lack_of_convergence():
     config = SimulationConfig(rounds=40, evaluate_every=10)
     run = simulate("complete", DATA, "logistic", config)
-    flat = peer_scores(run.model, run.state.params, DATA, rows=200)
+    flat = peer_scores(run.model, run.state.params, DATA, rows=128)
     scores = np.stack([flat, flat, flat, flat + 0.1])
     run = replace(run, history=replace(run.history, accuracy=scores))
     assert convergence_warning(run) == ""
     scores[:3] -= 0.1
-    assert "test accuracy on 200 samples went from" in convergence_warning(run)
+    assert "test accuracy on 128 samples went from" in convergence_warning(run)
 
 
 def test_the_residual_of_a_neural_network_is_measured_only_when_it_is_read(

@@ -82,6 +82,26 @@ INLINE void pool_pixel(const REAL *restrict up, const REAL *restrict low, int64_
     }
 }
 
+/* Pool full vectors of filters and add the bias; no backward pass can follow. */
+static void pool_only(const Layer *l, const REAL *bias, REAL *out)
+{
+    const Patches *p = &l->patches;
+    const int64_t right = p->filters, down = p->across * right;
+    for (int64_t y = 0; y < l->op.height; y++)
+        for (int64_t x = 0; x < l->op.width; x++)
+            for (int64_t o = 0; o < right; o += LANES, out += LANES) {
+                const REAL *up = p->sums + 2 * (y * down + x * right) + o;
+                vec top;
+                for (int i = 0; i < LANES; i++) {
+                    const REAL a = up[i], b = up[right + i];
+                    const REAL c = up[down + i], d = up[down + right + i];
+                    const REAL upper = b > a ? b : a, lower = d > c ? d : c;
+                    top[i] = lower > upper ? lower : upper;
+                }
+                AT(out) = top + AT(bias + o);
+            }
+}
+
 APART void convolution(Layer *l, const REAL *theta, int64_t b)
 {
     const Operation *op = &l->op, *in = &l->source->op;
@@ -99,6 +119,11 @@ APART void convolution(Layer *l, const REAL *theta, int64_t b)
         for (int64_t o = 0; o < filters; o += STRIP)
             mixes(patches, p->by_tap + o * p->taps, STRIP, smaller(STRIP, filters - o),
                   sums + o, p->lines, 0);
+    if (!l->learns && op->kind == POOLED_CONVOLUTION && filters == p->filters &&
+        op->bias >= 0) {
+        pool_only(l, theta + op->bias, l->out[b]);
+        return;
+    }
     for (int64_t y = 0, n = 0; y < op->height; y++)
         for (int64_t x = 0; x < op->width; x++, n++) {
             REAL *out = l->out[b] + n * filters;

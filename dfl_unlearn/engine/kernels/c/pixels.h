@@ -67,7 +67,17 @@ APART void mean_pool(const Layer *l, REAL *large, REAL *small, int back)
 APART void transpose(REAL *restrict to, const REAL *restrict from, int64_t rows,
                      int64_t columns)
 {
-    for (int64_t i = 0; i < rows; i++)
+    const int64_t whole = rows / LANES * LANES;
+    for (int64_t i = 0; i < whole; i += LANES)
+        for (int64_t j = 0; j < columns; j++) {
+            vec column;
+#pragma GCC unroll 16
+            for (int k = 0; k < LANES; k++)
+                column[k] = from[(i + k) * columns + j];
+            OPAQUE(column);
+            AT(to + j * rows + i) += column;
+        }
+    for (int64_t i = whole; i < rows; i++)
         for (int64_t j = 0; j < columns; j++)
             to[j * rows + i] += from[i * columns + j];
 }

@@ -377,6 +377,7 @@ void predict(const Model *m, Work *w, const Slot *theta, int64_t peers, int64_t 
 {
     const int64_t size = w->last->size;
     int64_t index[BLOCK];
+    LAYERS l->learns = 0;
     for (int64_t i = 0; i < peers; i++) {
         memcpy(w->theta, row_of(*theta, i), m->size * sizeof(REAL));
         LAYERS if (convolves(l))
