@@ -75,6 +75,7 @@ _TOPICS = {
     "Unlearning": {
         "ForgetRequest": "dfl_unlearn.data.forget",
         "unlearn": "dfl_unlearn.unlearning.apply",
+        "commit_outcome": "dfl_unlearn.unlearning.storage.outcomes",
         "Outcome": "dfl_unlearn.unlearning.contracts",
         "Certificate": "dfl_unlearn.accounting.certificate",
         "second_opinion": "dfl_unlearn.accounting.bounds.prv_crosscheck",
@@ -211,6 +212,7 @@ __all__ = [  # noqa: RUF022
     # Unlearning
     "ForgetRequest",
     "unlearn",
+    "commit_outcome",
     "Outcome",
     "Certificate",
     "second_opinion",
@@ -379,6 +381,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
     from dfl_unlearn.unlearning.protocols.retrain import Retrain
     from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+    from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 
 def __getattr__(name: str) -> Any:

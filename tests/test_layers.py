@@ -70,6 +70,7 @@ PACKAGES = {
 BACK_REFERENCES = {
     # Inside a method:
     ("engine.run", "simulation.folder.run_io"),  # TrainedRun.save
+    ("engine.run", "unlearning.storage.erasure"),  # TrainedRun.erase
     ("data.peers", "data.extractors.with_features"),  # PeerData.with_features
     # For annotations only:
     ("engine.trainers.interface", "engine.config"),

@@ -4,7 +4,6 @@ Heavy libraries are imported inside the commands to keep ``--help`` fast. Errors
 printed without a traceback, and the process exits with the code of their class.
 """
 
-import atexit
 import errno
 import gc
 import inspect
@@ -21,6 +20,7 @@ from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.cli.commands import (
     audit,
     demo,
+    erase,
     flower,
     graph,
     language,
@@ -68,6 +68,7 @@ app.command(cls=_Command)(demo.demo)
 app.command(cls=_Command)(run.run)
 app.command(cls=_Command)(resume.resume)
 app.command(cls=_Command)(unlearn.unlearn)
+app.command(cls=_Command)(erase.erase)
 app.command(cls=_Command)(sweep.sweep)
 app.command(cls=_Command)(flower.flower)
 app.command(cls=_Command)(graph.graph)
@@ -81,9 +82,8 @@ app.command(cls=_Command)(ledger.ledger)
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the command line on ``arguments``, by default ``sys.argv[1:]``."""
     if arguments is None:  # running as a program, not called from other code
-        # Collecting garbage among the imported libraries slows start-up and exit.
+        # Collecting garbage among the imported libraries slows start-up.
         gc.set_threshold(200_000)
-        atexit.register(gc.freeze)
     try:
         _reject_control_characters(sys.argv[1:] if arguments is None else arguments)
         with logs_to_stderr(), raise_on_signals():

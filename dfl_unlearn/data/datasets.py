@@ -44,6 +44,8 @@ class Dataset:
         owner: Peer of each training sample, int64, shape ``(R,)``; None leaves the
             assignment to a partition.
         test_owner: Peer of each test sample, or -1 if it has none.
+        held_out: Mask of the source's samples that form the test set, if both sets come
+            from one source; otherwise None.
         peer_names: Names of the peers in the source.
         texts: Whether the inputs are UTF-8 documents, which ``with_features`` encodes.
         oldest: Creation date of the oldest training sample, if known.
@@ -65,6 +67,7 @@ class Dataset:
     peer_names: tuple[str, ...] | None = None
     texts: bool = False
     oldest: date | None = None
+    held_out: NDArray[np.bool_] | None = None
 
     def __post_init__(self) -> None:
         """Check the types, number the classes from 0, and compute the hash."""

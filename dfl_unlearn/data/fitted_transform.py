@@ -18,12 +18,14 @@ class FittedTransform:
         result: ``inputs_digest`` of the features; it shows later modifications.
         mean: The mean of the public samples' features ``(K,)``, or None.
         directions: Their whitening matrix ``(K, whiten)``, or None.
+        cache_key: Key of the ``FeatureCache`` that may hold the features, or None.
     """
 
     source: str = ""
     result: str = ""
     mean: Tensor | None = field(default=None, repr=False)
     directions: Tensor | None = field(default=None, repr=False)
+    cache_key: str | None = None
 
 
 def inputs_digest(*batches: TensorBatch) -> str:

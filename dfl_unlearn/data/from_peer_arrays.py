@@ -36,6 +36,7 @@ class AssembledData:
     classes: tuple[Value, ...] | None
     labels_counted: bool
     peer_names: tuple[str, ...] | None
+    test_owner: NDArray[np.int64] | None
 
 
 def assemble_peer_data(
@@ -94,7 +95,9 @@ def assemble_peer_data(
     ]
     del parts[count:]
     store = concat_parts(parts, numbers[:count])
+    test_owner = None
     if not common:
+        test_owner = np.repeat(np.arange(count), [len(each) for each in tested])
         tested = _concat_test_sets(tested)
     return AssembledData(
         store=store,
@@ -106,6 +109,7 @@ def assemble_peer_data(
         classes=known.values,
         labels_counted=known.found,
         peer_names=names,
+        test_owner=test_owner,
     )
 
 

@@ -99,6 +99,9 @@ class PeerData:
         feature_map: Hash of the public inputs of the feature map, if there is no
             recipe. It ensures that different maps get different noise.
         transform: The centring and whitening that ``with_features`` fitted, or None.
+        test_owner: Peer of each test sample in the source (-1 for none, -2 if it was
+            removed with its peer), or None.
+        held_out: As in ``Dataset``.
 
     Example:
         >>> import torch
@@ -133,6 +136,8 @@ class PeerData:
     idle: tuple[int, ...] = ()
     feature_map: str | None = None
     transform: FittedTransform | None = None
+    test_owner: NDArray[np.int64] | None = None
+    held_out: NDArray[np.bool_] | None = None
 
     def __post_init__(self) -> None:
         """Validate the layout of the store and every sample."""
@@ -237,6 +242,8 @@ class PeerData:
             peer_names=dataset.peer_names,
             texts=dataset.texts,
             oldest=dataset.oldest,
+            test_owner=dataset.test_owner,
+            held_out=dataset.held_out,
         )
 
     @classmethod
@@ -687,6 +694,7 @@ class PeerData:
             offsets=_offsets_from_sizes([len(self.store)]),
             own_tests=own,
             peer_names=None,
+            test_owner=None,
         )
 
     def fingerprint(self) -> str:
@@ -749,7 +757,9 @@ def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
         return data
     rows = np.concatenate([np.arange(*data.offsets[peer : peer + 2]) for peer in order])
     index = torch.from_numpy(rows)
-    own, recipe = data.own_tests, data.recipe
+    own, recipe, owner = data.own_tests, data.recipe, data.test_owner
+    if owner is not None:
+        owner = np.where(owner < 0, owner, np.argsort(order)[owner.clip(min=0)])
     if data.backdoor is not None:  # the recipe refers to the old peer order
         recipe = None
     return replace(
@@ -760,6 +770,7 @@ def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
         dropped=None if data.dropped is None else data.dropped[rows],
         vacated=None if data.vacated is None else data.vacated[rows],
         own_tests=None if own is None else tuple(own[peer] for peer in order),
+        test_owner=owner,
         peer_names=tuple((data.peer_names or ())[peer] for peer in order),
         recipe=None if recipe is None else {**recipe, "order": list(names)},
     )
@@ -850,7 +861,7 @@ def _check_tuple_fields(data: PeerData) -> None:
             )
     for i, batch in enumerate(data.own_tests or ()):
         validate.of_type(TensorBatch, own_tests=batch)
-        if not len(batch):
+        if not len(batch) and data.retained[i]:
             raise DataError(
                 f"tests[{i}]: must hold at least one sample, got none; give peer {i} "
                 "test samples, or pass a shared test set as test=..."

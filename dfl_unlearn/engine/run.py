@@ -5,7 +5,7 @@ import html
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 import torch
@@ -61,6 +61,9 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.topology.schedules import schedules
+
+if TYPE_CHECKING:
+    from dfl_unlearn.unlearning.storage.erasure import Erasure
 
 _MOST = 5
 """Maximum number of earlier requests or departed peers that are listed."""
@@ -410,6 +413,27 @@ class TrainedRun:
         from dfl_unlearn.simulation.folder.run_io import save_run
 
         return save_run(self, path)
+
+    def erase(self, *, dry_run: bool = False) -> "Erasure":
+        """Erase what depends on the committed forget sets from the run's folder.
+
+        This deletes checkpoints, references, trials, evidence, histories, reports and
+        the extractor's feature cache, and writes ``erasure-receipt.txt``. It cannot be
+        undone. If it is interrupted, call it again. Afterwards, use ``load_run``: this
+        object still holds the old data.
+
+        Args:
+            dry_run: Only list what would be erased.
+
+        Returns:
+            The deleted and rewritten files, and the receipt.
+
+        Raises:
+            MissingInputError: If the run has no folder or no committed request.
+        """
+        from dfl_unlearn.unlearning.storage.erasure import erase_run
+
+        return erase_run(self, dry_run=dry_run)
 
     def __str__(self) -> str:
         """Summarize topology, data, model and training in a few lines."""

@@ -39,7 +39,7 @@ def write_report(
     """Write a self-contained HTML report with interactive figures.
 
     The file is written atomically and needs no internet access. Equal results give
-    byte-identical reports.
+    byte-identical reports. One that shows evidence is readable only by its owner.
 
     Args:
         source: An outcome, several outcomes of one run, a run, a view, or a run folder
@@ -60,10 +60,12 @@ def write_report(
         'report.html'
     """
     path = Path(path)
-    page = report_page(source, folder=path.parent, also=also)
+    view = as_view(source)
+    page = report_page(view, folder=path.parent, also=also)
+    outcomes = view.outcomes if isinstance(view, ResultsView) else ()
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-    write_file(path, page.encode())
+    write_file(path, page.encode(), private=any(o.evidence for o in outcomes))
     return path
 
 

@@ -69,6 +69,11 @@ class FeatureCache:
         ):
             base.executemany("REPLACE INTO features VALUES (?, ?, ?)", lines)
 
+    def files(self) -> list[Path]:
+        """Return the cache file and any journal that a killed process left."""
+        path = self._path
+        return [] if path is None else sorted(path.parent.glob(f"{path.name}*"))
+
     @contextmanager
     def _disable_on_error(self) -> Iterator[None]:
         try:

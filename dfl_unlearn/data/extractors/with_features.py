@@ -106,6 +106,7 @@ def replace_with_features(
     )
     fitted = replace(
         fitted,
+        cache_key=extractor.key,
         source=inputs_digest(data.store, data.test, *(data.own_tests or ())),
         result=inputs_digest(store, test, *others[: len(data.own_tests or ())]),
     )

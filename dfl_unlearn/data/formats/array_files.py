@@ -68,6 +68,7 @@ def arrays(
             f"{where}: inputs must have the shape (samples, ...) and labels "
             f"(samples,), got {inputs.shape} and {labels.shape}; give one label each"
         )
+    test = None
     if set(found) == set(_TRAIN):
         test = _test_mask(labels, test_share)
         parts = [(inputs[~test], labels[~test]), (inputs[test], labels[test])]
@@ -100,6 +101,7 @@ def arrays(
         feature_bound=feature_bound,
         norm_bound=norm_bound,
         labels_counted=known.found or highest is not None,
+        held_out=test,
     )
 
 

@@ -112,6 +112,7 @@ def dataset_from_dataframes(
         )
     owners, names = _row_owners(frames, columns.peer)
     batches = [TensorBatch(x, y) for x, y in zip(parts, labels, strict=True)]
+    gone = None
     if test is None:
         whole = np.zeros(len(train), np.int64) if not known.count else labels[0].numpy()
         gone = held_out(whole if owners[0] is None else owners[0], name, test_share)
@@ -132,6 +133,7 @@ def dataset_from_dataframes(
         peer_names=names,
         texts=columns.text is not None,
         oldest=oldest,
+        held_out=gone,
     )
 
 

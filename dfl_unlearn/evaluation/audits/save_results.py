@@ -19,7 +19,9 @@ _FILES: dict[AuditTest, str] = {
 def save_audit(outcome: Outcome, audit: AuditResult) -> Path:
     """Write an audit atomically, replacing an earlier one of the same test."""
     folder, place = _outcome_location(outcome)
-    return folder.write_text(f"{place}/{_FILES[audit.test]}", audit.to_json())
+    return folder.write_text(
+        f"{place}/{_FILES[audit.test]}", audit.to_json(), private=True
+    )
 
 
 def load_audits(run: TrainedRun) -> list[tuple[Outcome, AuditResult]]:

@@ -33,6 +33,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.simulation.folder.format_version import NEXT, write_manifest
 from dfl_unlearn.simulation.folder.platforms import sketch
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.serialization import config_from_dict
 
 _log = logging.getLogger(__name__)
 
@@ -41,6 +42,10 @@ PERSONAL = "state/personal.safetensors"
 LEDGER = "ledger.jsonl"
 SKETCH = "state-sketch.json"
 KEPT = "pre-request state kept:"
+NOT_ERASED = (
+    "the run folder: digests in its manifest, losses, evidence and reports depend on "
+    "the forget set until 'dfl-unlearn erase' removes them"
+)
 _PLAN = "commit"
 _MANIFEST = "manifest.json"
 
@@ -110,6 +115,8 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
     if remove := coming[_PLAN].get("remove"):  # absent in older folders
         _unlink(folder, [folder.path(rel) for rel in remove])
     own = folder.read_json(f"{at}/outcome.json")["reference"]
+    if config_from_dict(after["training"]).private is not None:
+        own = None  # it has the noise of the final state, so their difference has none
     before = files_derived_from_forget_set(
         folder, kept=[place for place in (at, own) if place]
     )
@@ -222,7 +229,8 @@ def _add_kept_files_to_certificate(folder: RunFolder, at: str, files: int) -> No
     known, evidence = Certificate.from_json(text), Evidence.in_certificate(text)
     if evidence is not None:  # version 0.1.0 stored both in one file
         folder.write_text(f"{at}/evidence.json", evidence.to_json(), private=True)
-    lines = [line for line in known.exposure if not line.startswith(KEPT)]
+    lines = [line for line in known.exposure if not line.startswith((KEPT, NOT_ERASED))]
+    lines.append(NOT_ERASED)
     if files:
         lines.append(f"{KEPT} {files} files")
     settled = replace(known, exposure=tuple(lines))

@@ -20,7 +20,7 @@ from dfl_unlearn._core.dataclass_parsing import (
     parse_dataclass_strict,
 )
 from dfl_unlearn._core.settings_serialization import MEANT
-from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.extractors.with_features import replace_with_features
@@ -37,6 +37,7 @@ from dfl_unlearn.simulation.folder.feature_verification import (
     source_fingerprint,
     transform_tensors,
 )
+from dfl_unlearn.simulation.folder.format_version import RETAINED
 from dfl_unlearn.simulation.folder.platforms import (
     replays_bitwise,
     report_tolerance,
@@ -62,20 +63,15 @@ def data_entry(data: PeerData) -> dict[str, Any]:
         },
         **({} if transform is None else {"transform": transform}),
         **forgotten_samples_entry(data),
+        "fingerprint": data.fingerprint(),
+        **({"source_fingerprint": source_fingerprint(data)} if data.extractor else {}),
     }
 
 
 def forgotten_samples_entry(data: PeerData) -> dict[str, Any]:
-    """Return the part of ``data_entry`` that a committed request changes."""
+    """Return the part of ``data_entry`` that lists the forgotten samples."""
     vacated = [] if data.vacated is None else np.flatnonzero(data.vacated).tolist()
-    entry = {
-        "dropped": np.flatnonzero(~data.keep).tolist(),
-        "vacated": vacated,
-        "fingerprint": data.fingerprint(),
-    }
-    if data.extractor is not None:
-        entry["source_fingerprint"] = source_fingerprint(data)
-    return entry
+    return {"dropped": np.flatnonzero(~data.keep).tolist(), "vacated": vacated}
 
 
 def mark_forgotten(data: PeerData, known: Mapping[str, Any]) -> PeerData:
@@ -104,8 +100,45 @@ def restore_peer_and_class_order(
     return data
 
 
-def rebuild_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
-    """Rebuild a run's data from the recipe, unverified and with no sample marked."""
+def rebuild_raw_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
+    """Rebuild a run's data from the recipe: unverified, unmarked, without features."""
+    options, inferred = _dataset_options(folder, manifest)
+    recipe = {**manifest["data"]["recipe"], "dataset_options": options}
+    planted, _ = recipe.pop("backdoor", None), recipe.pop("features", None)
+    data = PeerData.load(**recipe)
+    if planted is not None:
+        settings = parse_dataclass_strict(BackdoorSettings, planted, "manifest.json")
+        data = settings.into(data)
+    return replace(data, labels_counted=bool(data.num_classes)) if inferred else data
+
+
+def load_source(folder: RunFolder, manifest: Mapping[str, Any]) -> Dataset:
+    """Load the dataset of a run's recipe, without partitioning it."""
+    options, _ = _dataset_options(folder, manifest)
+    return datasets.build(manifest["data"]["recipe"]["dataset"], **options)
+
+
+def extract_stored_features(
+    folder: RunFolder, manifest: Mapping[str, Any], data: PeerData
+) -> PeerData:
+    """Replace raw inputs by the features that the run's recipe names, if any."""
+    known = manifest["data"]
+    if (features := known["recipe"].get("features")) is None:
+        return data
+    asked = parse_dataclass_strict(FeatureOptions, features, "manifest.json")
+    stored, fitted = read_transform(folder, known), None
+    if stored and (RETAINED in known or not computed_only_here(manifest)):
+        fitted = FittedTransform(
+            mean=stored.get("mean"), directions=stored.get("directions")
+        )
+    asked = _locate_feature_extractor(folder, asked)
+    return replace_with_features(data, asked, fitted=fitted)
+
+
+def _dataset_options(
+    folder: RunFolder, manifest: Mapping[str, Any]
+) -> tuple[dict[str, Any], bool]:
+    """Return the dataset's options, and whether version 0.1.0 inferred its classes."""
     known = manifest["data"]
     recipe = known["recipe"]
     if recipe is None:
@@ -114,33 +147,16 @@ def rebuild_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
             f"{_describe_data(known)}, which are not stored: load_run(path, "
             "data=PeerData.from_tensors(...))"
         )
-    recipe = dict(recipe)
-    planted, features = recipe.pop("backdoor", None), recipe.pop("features", None)
     options = dict(recipe["dataset_options"])
     if not manifest.get("keyed", False):  # version 0.1.0 had other defaults
         options = {**MEANT.get(f"datasets {recipe['dataset']}", {}), **options}
     options |= _locate_files(folder, known)
     takes = declared_settings(datasets.get(recipe["dataset"]))
     if "about" in known or "num_classes" not in takes or options.get("num_classes"):
-        data = PeerData.load(**{**recipe, "dataset_options": options})
-        if planted is not None:
-            data = parse_dataclass_strict(
-                BackdoorSettings, planted, "manifest.json"
-            ).into(data)
-        if features is not None:
-            asked = parse_dataclass_strict(FeatureOptions, features, "manifest.json")
-            stored, fitted = read_transform(folder, known), None
-            if stored and not _computed_only_here(manifest):
-                fitted = FittedTransform(
-                    mean=stored.get("mean"), directions=stored.get("directions")
-                )
-            asked = _locate_feature_extractor(folder, asked)
-            data = replace_with_features(data, asked, fitted=fitted)
-        return data
+        return options, False
     # Version 0.1.0 always derived the number of classes from the largest label.
     options["num_classes"] = (manifest["model"] or {}).get("num_classes")
-    data = PeerData.load(**{**recipe, "dataset_options": options})
-    return replace(data, labels_counted=bool(data.num_classes))
+    return options, True
 
 
 def verified_data(
@@ -158,11 +174,20 @@ def verified_data(
     found = data.fingerprint()
     if found == known["fingerprint"]:
         return data
-    if data.extractor is not None and not _computed_only_here(manifest):
+    if data.extractor is not None and not computed_only_here(manifest):
         same = same_features_up_to_rounding(folder, manifest, data, model)
         if same is not None:
             report_tolerance(folder.root)
             return same
+    raise error(
+        f"{folder.root}/manifest.json: data must have the fingerprint "
+        f"{known['fingerprint'][:16]}..., got {found[:16]}...; "
+        f"{data_mismatch_remedy(folder, known)}"
+    )
+
+
+def data_mismatch_remedy(folder: RunFolder, known: Mapping[str, Any]) -> str:
+    """Return the remedy for data that are not those of the manifest's data entry."""
     files = ", ".join(_locate_files(folder, known).values())
     remedy = (
         f"{validate.strip_control_chars(files)} has changed since training: restore "
@@ -176,13 +201,11 @@ def verified_data(
             "has rounded the features differently: copy the features that the run was "
             f"trained on into {validate.strip_control_chars(str(features_folder()))}"
         )
-    raise error(
-        f"{folder.root}/manifest.json: data must have the fingerprint "
-        f"{known['fingerprint'][:16]}..., got {found[:16]}...; {remedy}"
-    )
+    return remedy
 
 
-def _computed_only_here(manifest: Mapping[str, Any]) -> bool:
+def computed_only_here(manifest: Mapping[str, Any]) -> bool:
+    """Return whether no other platform has computed a part of the run."""
     return replays_bitwise(stored_platforms(manifest["info"]), manifest["info"])
 
 

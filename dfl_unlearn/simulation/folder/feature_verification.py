@@ -18,7 +18,7 @@ from torch.nn.functional import normalize
 
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.fitted_transform import FittedTransform, inputs_digest
+from dfl_unlearn.data.fitted_transform import inputs_digest
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.personal_state import tensors_digest
@@ -101,8 +101,7 @@ def same_features_up_to_rounding(
     if source is not None and source != source_fingerprint(data):
         return None
     stored = read_transform(folder, known)
-    if "directions" in stored:
-        data = _aligned(data, stored["directions"])
+    data = aligned_with_stored_transform(folder, known, data)
     if "probe" in stored and _raw_inputs_digest(data):
         off = relative_distance(data.test.inputs[:_PROBES], stored["probe"])
         return data if off <= TOLERANCE else None
@@ -135,13 +134,18 @@ def _raw_inputs_digest(data: PeerData) -> str:
     return fitted.source if fitted is not None and intact else ""
 
 
-def _aligned(data: PeerData, directions: Tensor) -> PeerData:
+def aligned_with_stored_transform(
+    folder: RunFolder, known: Mapping[str, Any], data: PeerData
+) -> PeerData:
     """Rotate whitened features onto the stored principal components.
 
     Their signs, and their order if variances are close, depend on the platform.
     """
     own = None if data.transform is None else data.transform.directions
-    if own is None or own.shape != directions.shape or torch.equal(own, directions):
+    directions = read_transform(folder, known).get("directions")
+    if own is None or directions is None:
+        return data
+    if own.shape != directions.shape or torch.equal(own, directions):
         return data
     left, _, right = torch.linalg.svd(
         normalize(own, dim=0).T @ normalize(directions, dim=0)
@@ -167,10 +171,10 @@ def _rotated(data: PeerData, rotation: Tensor) -> PeerData:
         test=test,
         own_tests=tuple(own) or None,
         triggered=None if data.triggered is None else turned(data.triggered),
-        transform=FittedTransform(
+        transform=replace(
+            fitted,
             source=_raw_inputs_digest(data),
             result=inputs_digest(*batches),
-            mean=fitted.mean,
             directions=fitted.directions @ rotation,
         ),
     )

@@ -12,6 +12,10 @@ from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 FORMAT = 3
 NEXT = "next"
+RETAINED = "retained"
+"""Key in a data entry whose fingerprint covers only the retain set."""
+ERASED, ERASING = "erased", "erasing"
+"""Keys of the number of erased requests, and of the personal state's former digest."""
 
 
 def write_manifest(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
@@ -24,7 +28,8 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
         coming = _with_format_version(manifest[NEXT])
         return {**manifest, NEXT: coming, "format": coming["format"]}
     arithmetic = set(manifest["info"].get("arithmetic", ()))
-    if {CURVE, "precision"} & arithmetic or "transform" in manifest["data"]:
+    data = set(manifest["data"])
+    if {CURVE, "precision"} & arithmetic or {"transform", RETAINED} & data:
         return {**manifest, "format": 3}
     later = (
         manifest.get("start")

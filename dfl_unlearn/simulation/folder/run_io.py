@@ -13,6 +13,7 @@ file determines which of the two manifests is current.
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -55,13 +56,20 @@ from dfl_unlearn.simulation.folder.commit_request import (
 )
 from dfl_unlearn.simulation.folder.data_manifest import (
     data_entry,
+    extract_stored_features,
     mark_forgotten,
-    rebuild_data,
+    rebuild_raw_data,
     restore_peer_and_class_order,
     verified_data,
 )
 from dfl_unlearn.simulation.folder.feature_verification import write_transform
-from dfl_unlearn.simulation.folder.format_version import FORMAT, NEXT, write_manifest
+from dfl_unlearn.simulation.folder.format_version import (
+    ERASING,
+    FORMAT,
+    NEXT,
+    RETAINED,
+    write_manifest,
+)
 from dfl_unlearn.simulation.folder.model_manifest import (
     read_model,
     write_initial_params,
@@ -70,6 +78,10 @@ from dfl_unlearn.simulation.folder.platforms import (
     PLATFORMS,
     stored_platforms,
     with_this_platform,
+)
+from dfl_unlearn.simulation.folder.retained_data import (
+    read_retained_data,
+    store_retained_entry,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.serialization import (
@@ -151,6 +163,8 @@ def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
         begun["carried_out"] = [
             applied_request_to_dict(past) for past in run.carried_out
         ]
+        if run.carried_out:
+            begun["data"] = store_retained_entry(folder, begun["data"], run.data)
         begun["keyed"] = run.keyed
         begun["start"] = write_initial_params(folder, run.model)
         return write_finished_run(folder, begun, replace(run, ledger=ledger))
@@ -344,6 +358,11 @@ def load_personal_state(
 ) -> Personal:
     """Load the personal state stored in a run folder."""
     known = manifest.get("personal")  # absent in older folders
+    if known is not None and (former := manifest.get(ERASING)):
+        with suppress(StoreCorruptError):  # an erasure may not have rewritten it yet
+            return read_verified_personal_state(
+                folder, PERSONAL, former, peers=peers, size=size
+            )
     return read_verified_personal_state(folder, PERSONAL, known, peers=peers, size=size)
 
 
@@ -387,7 +406,12 @@ def read_data_and_model(
 
     Raises ``error`` if the run was trained on other data.
     """
-    data = rebuild_data(folder, manifest) if data is None else data
+    if RETAINED in manifest["data"]:
+        data = read_retained_data(folder, manifest, data, error)
+        return data, read_model(folder, manifest, model, data)
+    if data is None:
+        raw = rebuild_raw_data(folder, manifest)
+        data = extract_stored_features(folder, manifest, raw)
     data = restore_peer_and_class_order(data, manifest)
     model = read_model(folder, manifest, model, data)
     data = mark_forgotten(data, manifest["data"])

@@ -147,7 +147,9 @@ class OutcomeFolder:
         with together():
             self._write_all_but_outcome_json(outcome)
         reference = None
-        if outcome.reference is not None:
+        # With private training it shares its noise with the committed state.
+        reveals = outcome.run.config.private is not None and outcome.run.carried_out
+        if outcome.reference is not None and not reveals:
             reference = write_reference(folder, outcome.request, outcome.reference)
         folder.write_json(
             f"{at}/outcome.json",
@@ -173,6 +175,7 @@ class OutcomeFolder:
                 "attempt": outcome.attempt,
                 "personal": personal_digest(outcome.personal),
             },
+            private=True,  # its trace and info are measured on the forget set
         )
 
     def _write_all_but_outcome_json(self, outcome: Outcome) -> None:

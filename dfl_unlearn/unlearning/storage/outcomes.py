@@ -24,11 +24,11 @@ from dfl_unlearn.simulation.folder.commit_request import (
     finish_commit,
     record_commit_intent,
 )
-from dfl_unlearn.simulation.folder.data_manifest import forgotten_samples_entry
 from dfl_unlearn.simulation.folder.platforms import (
     stored_platforms,
     with_this_platform,
 )
+from dfl_unlearn.simulation.folder.retained_data import store_retained_entry
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -103,9 +103,9 @@ def commit_outcome(
 ) -> TrainedRun:
     """Permanently make an outcome the state of its run.
 
-    Once the new state is durable, everything that depends on the forget set is removed
-    from the folder: the training record, the states of all attempts and the references
-    of other requests.
+    Once the new state is durable, whatever would void its certificate is removed from
+    the folder: checkpoints, the training record, the states of all attempts and the
+    references of other requests. ``TrainedRun.erase`` removes the remaining traces.
 
     Args:
         outcome: Outcome of a run that has a folder; saved first if it is in memory.
@@ -116,6 +116,15 @@ def commit_outcome(
 
     Returns:
         The run as now stored in its folder; the same run for an empty request.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
+        >>> from dfl_unlearn import commit_outcome
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2, folder="committed-run")
+        >>> run = commit_outcome(unlearn(run, ForgetRequest.whole_peer(3), "retrain"))
+        >>> int(run.data.retained[3])
+        0
     """
     if outcome.request.is_nothing:
         return outcome.run
@@ -142,13 +151,11 @@ def commit_outcome(
         place = _ensure_saved(outcome, folder)
         platforms = stored_platforms(folder.read_json(f"{place}/{ATTEMPT}"))
         info = with_this_platform(manifest["info"], platforms)
+        retained = outcome.run.data.without(outcome.request)
         after = {
             **manifest,
             "forgotten": [*manifest["forgotten"], request_to_dict(outcome.request)],
-            "data": {
-                **manifest["data"],
-                **forgotten_samples_entry(outcome.run.data.without(outcome.request)),
-            },
+            "data": store_retained_entry(folder, manifest["data"], retained),
             "round": outcome.state.round,
             "ahead": ahead,
             "state": state_digest(outcome.state),

@@ -21,8 +21,9 @@ from dfl_unlearn.accounting.ledger.entries import Attempt, LedgerEntry
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.run import TrainedRun, state_digest
-from dfl_unlearn.errors import InputFileError, ReplayDivergedError
+from dfl_unlearn.errors import InputFileError, RefusedError, ReplayDivergedError
 from dfl_unlearn.simulation.folder.commit_request import SKETCH
+from dfl_unlearn.simulation.folder.format_version import ERASED
 from dfl_unlearn.simulation.folder.platforms import (
     TOLERANCE,
     relative_distance,
@@ -93,6 +94,7 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
             f"{place.root}: must have the committed request {request_id!r}, got none; "
             "its requests are named in manifest.json under committed"
         )
+    check_not_erased(place)
     entry = found[-1]
     info = read_manifest(place)["info"]
     bitwise = replays_bitwise(stored_platforms(info), info)
@@ -134,6 +136,16 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
         _check_sketch(place, entry, outcome)
         report_tolerance(place.root)
     return replace(outcome, attempt=key)
+
+
+def check_not_erased(folder: RunFolder, cause: Exception | None = None) -> None:
+    """Reject a replay once the files that it needs have been erased."""
+    if ERASED in read_manifest(folder):
+        raise RefusedError(
+            f"{folder.root}: must hold its forget sets' traces to be replayed, got an "
+            "erased run; restore its files from a copy made after the erasure, or "
+            f"train again on the retain set{'' if cause is None else f' ({cause})'}"
+        )
 
 
 def _check_sketch(folder: RunFolder, entry: CommittedRequest, outcome: Outcome) -> None:

@@ -44,7 +44,7 @@ from dfl_unlearn.simulation.folder.topology_and_history import (
 )
 from dfl_unlearn.simulation.resuming import UnfinishedRun, open_for_resuming
 from dfl_unlearn.simulation.simulator import resume
-from dfl_unlearn.unlearning.storage.replay import replay_request
+from dfl_unlearn.unlearning.storage.replay import check_not_erased, replay_request
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +66,8 @@ def resume_and_replay_requests(
     with folder.locked():
         try:
             known = open_for_resuming(folder, **given)
-        except (CorruptStateError, InputFileError):
+        except (CorruptStateError, InputFileError) as error:
+            check_not_erased(folder, error)
             if not folder.is_done:
                 raise
             os.unlink(folder.path("done.json"))
@@ -78,6 +79,7 @@ def resume_and_replay_requests(
             except ResumeWouldUndoUnlearningError:
                 lost = True
             if lost:
+                check_not_erased(folder)
                 _rebuild_checkpoint(known, execution or ExecutionConfig())
     return resume(folder.root, rounds=rounds, execution=execution, **given)
 

@@ -1,0 +1,203 @@
+"""The data of a run after a committed request, identified by the retain set alone.
+
+A hash of all samples would reveal a forgotten one to anybody who can guess it. It would
+also keep users from deleting that sample from their files. A commit therefore replaces
+it by a fingerprint of the remaining samples, and stores their positions in the source.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+import torch
+
+from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn.data.datasets import Dataset
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.source_layout import (
+    Encoding,
+    Mask,
+    SourceLayout,
+    restored_candidates,
+    used_columns,
+    without_departed_tests,
+)
+from dfl_unlearn.engine.personal_state import tensors_digest
+from dfl_unlearn.errors import DataError, DflUnlearnError
+from dfl_unlearn.simulation.folder.data_manifest import (
+    computed_only_here,
+    data_mismatch_remedy,
+    extract_stored_features,
+    forgotten_samples_entry,
+    load_source,
+    mark_forgotten,
+    rebuild_raw_data,
+    restore_peer_and_class_order,
+)
+from dfl_unlearn.simulation.folder.feature_verification import (
+    aligned_with_stored_transform,
+    transform_tensors,
+    write_transform,
+)
+from dfl_unlearn.simulation.folder.format_version import ERASED, RETAINED
+from dfl_unlearn.simulation.folder.platforms import (
+    TOLERANCE,
+    relative_distance,
+    report_tolerance,
+    sketch,
+)
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+
+LAYOUT = "data-layout.safetensors"
+DEPARTED_TESTS = "departed_tests"
+"""Key of a hash that covers the test samples of peers without training samples."""
+
+
+def store_retained_entry(
+    folder: RunFolder, known: Mapping[str, Any], data: PeerData
+) -> dict[str, Any]:
+    """Return the manifest's data entry for ``data``, and write the files it needs."""
+    entry = {key: x for key, x in known.items() if key != "source_fingerprint"}
+    if RETAINED not in known:
+        folder.write_tensors(LAYOUT, vars(SourceLayout.of(data)))
+    if "transform" not in known and (tensors := transform_tensors(data)):
+        write_transform(folder, data)
+        entry["transform"] = tensors_digest(tensors)
+    rest = _remaining(data)
+    facts: dict[str, Any] = {
+        "peers": data.n,
+        "rows": len(data.store),
+        "peer_names": data.peer_names and list(data.peer_names),
+        "num_classes": data.num_classes,
+        "classes": data.classes and list(data.classes),
+    }
+    rounded = data.extractor is not None
+    if (tests := _tests_digest(data, rounded)) != _tests_digest(rest, rounded):
+        facts[DEPARTED_TESTS] = tests
+    if rounded:  # another platform rounds features differently
+        facts |= {"labels": _labels_digest(rest), "sketch": _sketch(rest).tolist()}
+    elif data.condition is not None and data.store.inputs.ndim == 2:
+        facts["used_columns"] = used_columns(rest.store, rest.test).tolist()
+    marks = forgotten_samples_entry(data)
+    return entry | marks | {"fingerprint": _fingerprint(rest), RETAINED: facts}
+
+
+def read_retained_data(
+    folder: RunFolder,
+    manifest: Mapping[str, Any],
+    given: PeerData | None,
+    error: type[DflUnlearnError],
+) -> PeerData:
+    """Return a run's data, whether or not its source still has the forgotten samples.
+
+    Raises ``error`` if the remaining samples are not those that the run was trained on.
+    """
+    known = manifest["data"]
+    facts = known[RETAINED]
+    for data in _candidates(folder, manifest, given):
+        data = mark_forgotten(data, known)
+        if facts.get(DEPARTED_TESTS) != _tests_digest(data, "sketch" in facts):
+            data = without_departed_tests(data)
+        if ERASED in manifest:  # before an extractor could cache them again
+            data = data.with_forgotten_replaced()
+        if "labels" in facts and facts["labels"] != _labels_digest(_remaining(data)):
+            continue
+        if given is None:
+            data = extract_stored_features(folder, manifest, data)
+        if _fingerprint(_remaining(data)) == known["fingerprint"]:
+            return data
+        if "sketch" in facts and not computed_only_here(manifest):
+            data = aligned_with_stored_transform(folder, known, data)
+            stored = torch.tensor(facts["sketch"], dtype=torch.float64)
+            if relative_distance(_sketch(_remaining(data)), stored) <= TOLERANCE:
+                report_tolerance(folder.root)
+                return data
+    raise error(
+        f"{folder.root}/manifest.json: data must have the retained samples with the "
+        f"fingerprint {known['fingerprint'][:16]}..., got others; "
+        f"{data_mismatch_remedy(folder, known)}. Forgotten samples may be overwritten, "
+        "or deleted for whole requests, starting with the oldest; all other samples "
+        "must keep their order"
+    )
+
+
+def _candidates(
+    folder: RunFolder, manifest: Mapping[str, Any], given: PeerData | None
+) -> Iterator[PeerData]:
+    """Yield the data as they are, then as they would be with the samples restored."""
+    known = manifest["data"]
+    source: PeerData | Dataset
+    if given is None:
+        with suppress(DflUnlearnError):  # e.g. a peer has vanished from the source
+            yield from _if_complete(rebuild_raw_data(folder, manifest), manifest)
+        source = load_source(folder, manifest)
+    else:
+        yield from _if_complete(source := given, manifest)
+    tensors = folder.read_tensors(LAYOUT)
+    layout = SourceLayout(**{name: x.numpy() for name, x in tensors.items()})
+    facts = known[RETAINED]
+    encoding = Encoding(
+        peer_names=facts["peer_names"] and tuple(facts["peer_names"]),
+        num_classes=facts["num_classes"],
+        classes=facts["classes"] and tuple(facts["classes"]),
+        used_columns=facts.get("used_columns", ()),
+    )
+    requests = _forget_sets(manifest, layout)
+    with suppress(DataError):  # a candidate with samples that the run cannot have had
+        for data in restored_candidates(source, layout, encoding, requests):
+            if given is None:
+                data = replace(data, recipe=known["recipe"])
+            yield data
+
+
+def _if_complete(data: PeerData, manifest: Mapping[str, Any]) -> Iterator[PeerData]:
+    """Yield the data in the run's order if it has as many peers and samples."""
+    facts = manifest["data"][RETAINED]
+    if (data.n, len(data.store)) == (facts["peers"], facts["rows"]):
+        yield restore_peer_and_class_order(data, manifest)
+
+
+def _forget_sets(manifest: Mapping[str, Any], layout: SourceLayout) -> list[Mask]:
+    """Return the committed forget sets as masks, after those dropped beforehand."""
+    masks = np.zeros((1 + len(manifest["forgotten"]), len(layout.origin)), np.bool_)
+    for mask, request in zip(masks[1:], manifest["forgotten"], strict=True):
+        for k, peer in enumerate(request["peers"]):
+            own = mask[layout.offsets[peer] : layout.offsets[peer + 1]]
+            own[slice(None) if request["kind"] == "peer" else request["items"][k]] = (
+                True
+            )
+    masks[0, manifest["data"]["dropped"]] = True
+    masks[0] &= ~masks[1:].any(axis=0)
+    return [mask for mask in masks if mask.any()]
+
+
+def _remaining(data: PeerData) -> PeerData:
+    """Return data that depends on no forgotten sample and no departed peer."""
+    return without_departed_tests(data).with_forgotten_replaced()
+
+
+def _fingerprint(remaining: PeerData) -> str:
+    facts = remaining.fingerprint(), remaining.num_classes
+    return sha256(f"retained {facts}".encode()).hexdigest()
+
+
+def _tests_digest(data: PeerData, rounded: bool) -> str:
+    """Hash the test sets; without their inputs if a platform has ``rounded`` them."""
+    digest = sha256()
+    for batch in (data.test, *(data.own_tests or ())):
+        digest.update(f"|{len(batch)}|".encode() + raw_bytes(batch.labels))
+        if not rounded:
+            digest.update(raw_bytes(batch.inputs))
+    return digest.hexdigest()
+
+
+def _labels_digest(data: PeerData) -> str:
+    arrays = data.store.labels, data.test.labels, data.offsets
+    return sha256(b"".join(map(raw_bytes, arrays))).hexdigest()
+
+
+def _sketch(data: PeerData) -> torch.Tensor:
+    return torch.cat([sketch(data.store.inputs), sketch(data.test.inputs)])
