@@ -63,6 +63,17 @@ def test_a_run_opens_with_its_parameters_ledger_and_certificates(expected, name)
     command("ledger", name, "--verify")
 
 
+def test_a_request_committed_by_a_release_can_be_erased(expected):
+    before = load_run("committed")
+    command("erase", "committed", "--yes")
+    assert before.data.fingerprint() not in Path("committed/manifest.json").read_text()
+    after = load_run("committed")
+    assert torch.equal(after.state.params, before.state.params)
+    assert after.ledger.head == before.ledger.head
+    assert resume("committed", rounds=after.state.round + 1).history.rounds.size == 1
+    command("ledger", "committed", "--verify")
+
+
 @pytest.mark.parametrize("name", ["finished", "committed"])
 def test_a_finished_run_trains_further(expected, name):
     before = load_run(name)
