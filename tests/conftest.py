@@ -58,6 +58,13 @@ def pytest_collection_finish():
     gc.set_threshold(20_000)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def small_heap():
+    """Freeze what earlier tests imported: Flower collects garbage for every message."""
+    gc.collect()
+    gc.freeze()
+
+
 class ProgressClock:
     """A clock for progress that moves only when told to."""
 

@@ -561,7 +561,6 @@ def evaluate_outcomes(
     outcomes: Iterable[Outcome],
     metrics: str | Sequence[str] = "default",
     *,
-    tell: Callable[[str], None] | None = None,
     optional: Sequence[str] = (),
 ) -> list[ResultsTable]:
     """Return the result of ``evaluate`` for each outcome.
@@ -577,7 +576,7 @@ def evaluate_outcomes(
             else:
                 cache = Cache()
             view, last = replace(EvaluationView.of(outcome), cache=cache), outcome
-            tables.append(_evaluate_view(view, metrics, WORLDS, tell, optional))
+            tables.append(_evaluate_view(view, metrics, WORLDS, None, optional))
             progress.advance()
     return tables
 

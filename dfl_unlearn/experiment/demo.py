@@ -26,7 +26,7 @@ DEMO: Mapping[str, Any] = {
     "unlearning": [
         {"use": "newton-fisher"},
         {"use": "rr-du"},
-        {"use": "fine-tune"},
+        {"use": "fine-tune", "rounds": 20},
         {"use": "retrain"},
     ],
 }

@@ -55,9 +55,8 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
         f"INFLUENCE  Effect of {who}'s data on the models{MEASURED[trace.mode]}",
         "  Each value is one model's share of the total effect, by its distance in "
         f"hops from {who}.",
-        "  Several peers can have the same distance, so a column need not sum to 100%.",
-        "  If the effect were spread evenly, each model's share would be "
-        f"{1 / len(trained.topology.members):.2%}.",
+        "  Peers can share a distance, so columns need not sum to 100%. An even spread "
+        f"gives each {1 / len(trained.topology.members):.2%}.",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):

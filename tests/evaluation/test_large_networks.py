@@ -30,6 +30,7 @@ def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path)
     part = f"measured on 50 of {len(run.data.test)} test samples"
     assert part in lines[1]
     assert part in str(run)
+    view.evaluate(outcome, "test-accuracy", tell=lines.append)
     assert lines[-1] == "measuring retrain: test-accuracy, 1 of 1"
 
     seen = view.EvaluationView.of(outcome)

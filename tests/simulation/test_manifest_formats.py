@@ -23,7 +23,7 @@ def manifest(folder):
     [
         ({}, None, 1),
         ({"backdoor": {"peer": 1, "fraction": 0.5, "target": 0}}, None, 2),
-        ({"features": {"use": "random", "cache": False}}, None, 2),
+        ({"features": {"use": "random", "cache": False}}, None, 3),
         ({}, lambda module: module, 2),
         ({}, lambda module: linearized(module, bound=50.0), 2),
     ],
@@ -47,11 +47,11 @@ def test_a_departure_raises_the_number_as_its_commit_begins(tmp_path, monkeypatc
     )
     assert manifest(tmp_path)["format"] == 1
     outcomes.commit_outcome(outcome)
-    assert begun[0]["format"] == begun[0]["next"]["format"] == 2
-    assert manifest(tmp_path)["format"] == 2
+    assert begun[0]["format"] == begun[0]["next"]["format"] == 3
+    assert manifest(tmp_path)["format"] == 3
 
     # With the lower number it is read all the same, and renumbered by the next write.
     RunFolder(tmp_path).write_json("manifest.json", manifest(tmp_path) | {"format": 1})
     assert load_run(tmp_path).topology.left == (1,)
     assert resume(tmp_path, rounds=3).topology.left == (1,)
-    assert manifest(tmp_path)["format"] == 2
+    assert manifest(tmp_path)["format"] == 3

@@ -28,6 +28,7 @@ BLOCK_FLOATS = 2**22
 
 _TELLING = 32  # parameters used to group models before a full comparison
 _PRODUCTS_PER_CALL = 2**32  # Ctrl-C waits for a call into C
+_COPIED_BYTES = 2**27  # more distinct models are copied only if they are few
 _GROUP = 64  # samples that C takes at a time; splitting there changes no bit
 _PROGRAMS: WeakKeyDictionary[FlatModel, dict[object, LayerProgram | None]] = (
     WeakKeyDictionary()
@@ -42,7 +43,8 @@ class Predictor:
         self._model, self._params = model, params.detach()
         self._source: Tensor | None = None
         distinct, source = np.unique(find_duplicate_models(params), return_inverse=True)
-        if len(distinct) < len(params):
+        small = len(distinct) <= max(len(params) // 4, _COPIED_BYTES / params[0].nbytes)
+        if len(distinct) < len(params) and small:
             self._params = self._params[torch.from_numpy(distinct)]
             self._source = torch.from_numpy(source)
 

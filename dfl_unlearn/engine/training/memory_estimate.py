@@ -27,7 +27,7 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.local_training import blocks_per_unit, peers_per_chunk
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.inference import BLOCK_ROWS
+from dfl_unlearn.engine.scoring.inference import BLOCK_FLOATS, BLOCK_ROWS
 from dfl_unlearn.engine.scoring.per_sample_scores import peers_per_block
 from dfl_unlearn.engine.trainers.interface import optional_method, scalar_slots
 from dfl_unlearn.engine.training.gpu_memory_estimate import (
@@ -431,7 +431,8 @@ def _scoring_bytes(data: PeerData, model: FlatModel, config: SimulationConfig) -
     rows, width = min(rows, BLOCK_ROWS), int(np.prod(data.test.inputs.shape[1:]))
     peers = min(data.n, peers_per_block(data.num_classes))
     logits = peers * rows * max(data.num_classes, 1)
-    weights = peers * model.size if model.structure else 0  # concatenated
+    together = max(model.size, BLOCK_FLOATS * width // max(rows, 1))  # concatenated
+    weights = min(peers * model.size, together) if model.structure else 0
     return (2 * rows * width + weights + 3 * logits) * config.item_size
 
 
