@@ -148,10 +148,8 @@ def _assemble(
         own = [_take(test, np.flatnonzero(present == i)) for i in range(len(remaining))]
         given = list(getattr(source, "own_tests", None) or ())
         if (layout.test_owner == _NOBODY).all():  # they are no part of the test set
-            peers = (
-                range(len(own)) if len(given) == len(own) else remaining.nonzero()[0]
-            )
-            for peer, rows in zip(peers, given, strict=False):
+            listed = np.flatnonzero(remaining | (len(given) == len(own))).tolist()
+            for peer, rows in zip(listed, given, strict=False):
                 own[peer] = _relabel(rows, source, encoding)
     if isinstance(source, Dataset):
         shared = ("name", "feature_bound", "norm_bound", "condition", "labels_counted")

@@ -82,7 +82,7 @@ class Subset(TensorBatch):
         """Return the samples of a batch at the given positions."""
         inputs, labels = batch.inputs[index], batch.labels[index]
         if isinstance(batch, Subset):
-            batch, index = batch.whole, batch.index[index]
+            return cls(inputs, labels, batch.whole, batch.index[index])
         return cls(inputs, labels, batch, index)
 
 

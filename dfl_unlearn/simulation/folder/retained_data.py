@@ -195,8 +195,8 @@ def _tests_digest(data: PeerData, rounded: bool) -> str:
 
 
 def _labels_digest(data: PeerData) -> str:
-    arrays = data.store.labels, data.test.labels, data.offsets
-    return sha256(b"".join(map(raw_bytes, arrays))).hexdigest()
+    arrays = data.store.labels.numpy(), data.test.labels.numpy(), data.offsets
+    return sha256(b"".join(raw_bytes(array) for array in arrays)).hexdigest()
 
 
 def _sketch(data: PeerData) -> torch.Tensor:
