@@ -63,7 +63,7 @@ def test_an_audit_shows_its_stages_unless_a_callback_does(run, slow_phases, caps
 
 def test_a_sweep_shows_the_metrics_of_its_cases(slow_phases, capsys, tmp_path):
     sweep = Sweep(base=forgetting(), axes={})
-    run_sweep(sweep, tmp_path / "a")
+    run_sweep(sweep, tmp_path / "a", progress=True)
     lines = capsys.readouterr().err.splitlines()
     for part in ("> training: 1 of 3 rounds", "> evaluating"):
         assert any(x.startswith("... sweep: 0 of 1 cases") and part in x for x in lines)

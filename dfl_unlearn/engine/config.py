@@ -502,6 +502,7 @@ class ExecutionConfig:
         ray_allow_remote: Permission to send code and data to other machines. Required
             to join any cluster, even one on this machine.
         progress: Whether to show the progress of work that takes over two seconds.
+            Functions that are given no ``ExecutionConfig`` show it.
         allow_large: Whether to start even if the estimated memory exceeds 80 % of the
             available memory.
 
@@ -523,7 +524,7 @@ class ExecutionConfig:
     ray_address: str | None = None
     ray_allow_remote: bool = False
     max_wall_s: float | None = None
-    progress: bool = True
+    progress: bool = False
     allow_large: bool = False
 
     def __post_init__(self) -> None:

@@ -211,7 +211,7 @@ def compare(
     more = (metrics,) if isinstance(metrics, str) else tuple(metrics)
     for name in more:
         registered.get(name)
-    execution = ExecutionConfig() if execution is None else execution
+    execution = ExecutionConfig(progress=True) if execution is None else execution
     validate.of_type(ExecutionConfig, execution=execution)
     validate.of_type(bool, reference=reference)
     one = asked[0].numbered(run.topology.labels).resolve(run.data)

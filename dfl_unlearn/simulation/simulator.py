@@ -124,7 +124,7 @@ def simulate(
         (4, 33)
     """
     if execution is None:
-        execution = ExecutionConfig()
+        execution = ExecutionConfig(progress=True)
     validate.of_type(
         PeerData,
         why="e.g. PeerData.load('digits', peers=8), or PeerData.from_datasets([...])",
@@ -200,7 +200,8 @@ def resume(
             "execution: must not be passed together with "
             f"{', '.join(sorted(options))}; set them in the ExecutionConfig"
         )
-    execution = execution if execution is not None else ExecutionConfig(**options)
+    if execution is None:
+        execution = ExecutionConfig(**{"progress": True, **options})
     if rounds is not None:
         validate.integer(rounds=rounds, at_least=1, at_most=10_000_000)
     kept = RunFolder(folder)
@@ -241,7 +242,7 @@ def retrain(
     Returns:
         The retrained run, without a folder.
     """
-    execution = execution if execution is not None else ExecutionConfig()
+    execution = execution if execution is not None else ExecutionConfig(progress=True)
     retraining_memory(run, execution).check(allow_large=execution.allow_large)
     config = replace(
         run.config,

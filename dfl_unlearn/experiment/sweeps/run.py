@@ -51,7 +51,7 @@ def run_sweep(
     jobs: int = 1,
     *,
     retry_failed: bool = False,
-    progress: bool = True,
+    progress: bool = False,
     engine: Literal["processes", "ray"] = "processes",
     pages: bool = False,
     max_graph_mb: int | None = None,

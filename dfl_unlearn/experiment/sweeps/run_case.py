@@ -6,6 +6,7 @@ import time
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,8 @@ def run_case(
     began, folder = time.monotonic(), Path(place)
     if not isinstance(config, Experiment):
         config = read_experiment(config, CASE)
+    # The sweep decides whether progress is shown.
+    config = replace(config, execution=replace(config.execution, progress=True))
     refusals: list[Refusal] = []
     index = None if sharing is None else TrainingIndex(**sharing)
     if may_have_lost_writes(folder) and (aside := quarantine_folder(folder)):

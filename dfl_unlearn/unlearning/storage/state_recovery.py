@@ -80,7 +80,7 @@ def resume_and_replay_requests(
                 lost = True
             if lost:
                 check_not_erased(folder)
-                _rebuild_checkpoint(known, execution or ExecutionConfig())
+                _rebuild_checkpoint(known, execution or ExecutionConfig(progress=True))
     return resume(folder.root, rounds=rounds, execution=execution, **given)
 
 
