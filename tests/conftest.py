@@ -58,6 +58,11 @@ def pytest_collection_finish():
     gc.set_threshold(20_000)
 
 
+def pytest_unconfigure():
+    """Let frozen objects be freed, or extensions report them as leaks."""
+    gc.unfreeze()
+
+
 @pytest.fixture(autouse=True, scope="module")
 def small_heap():
     """Freeze what earlier tests imported: Flower collects garbage for every message."""

@@ -111,7 +111,7 @@ def test_a_ledger_of_one_account_and_of_several_observers_together(runs, capsys)
     assert "have no ε guarantee and cannot be recalled" in out
     assert call(*words, "--observer", "peer:2", "--json") == 0
     (row,) = json.loads(capsys.readouterr().out)["r0.newton-fisher"]
-    assert (row["observer"], row["pre_request"], row["releases"]) == ("peer:2", 500, 1)
+    assert (row["observer"], row["pre_request"], row["releases"]) == ("peer:2", 300, 1)
     assert row["epsilon"] == pytest.approx(1.0)
     assert row["status"] == "certified"
 

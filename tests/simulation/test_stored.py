@@ -511,6 +511,7 @@ def test_a_commit_removes_what_was_made_with_the_data(run):
     assert left == {
         "state/final.safetensors",
         "weights.safetensors",
+        "data-layout.safetensors",
         "reference/r1/state.safetensors",  # retrained without the data
         "outcomes/r1.newton-fisher/released-0.safetensors",  # public and certified
     }

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
 _INTRODUCTION = """\
 Eight peers on a ring train a digit classifier by gossip, without a server.
-Peer 3 plants a backdoor: any digit with a white corner (the trigger) is read as 0.
-It adds the trigger to half of its samples and labels them 0. The rest are unchanged.
+Peer 3 plants a backdoor: it gives half of its images a white corner (the trigger) \
+and the label 0.
 Four protocols then unlearn peer 3's data (the request has the ID r0):
   newton-fisher  Newton steps on the remaining data, plus noise
   rr-du          randomized-restart decentralized unlearning (RR-DU): a random walk

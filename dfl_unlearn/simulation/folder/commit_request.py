@@ -10,6 +10,7 @@ step is idempotent. For the reasons see
 
 import logging
 import shutil
+from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -58,16 +59,19 @@ def record_commit_intent(
     at: str,
     detail: str,
     keep_checkpoints: bool,
+    add: Mapping[str, bytes],
     remove: Sequence[str] = (),
 ) -> None:
     """Record the intent to commit an attempt; ``finish_commit`` executes it.
 
-    ``remove`` lists files of the attempt that must not outlast the commit.
+    ``add`` holds the files that the new manifest needs, and ``remove`` lists files of
+    the attempt that must not outlast the commit.
     """
     files_derived_from_forget_set(
         folder
     )  # rejects symbolic links before anything is changed
     plan = {"at": at, "keep": keep_checkpoints, "detail": detail, "remove": [*remove]}
+    plan["add"] = {rel: b64encode(content).decode() for rel, content in add.items()}
     write_manifest(folder, {**manifest, NEXT: {**after, _PLAN: plan}})
 
 
@@ -92,6 +96,8 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
     at, keep, detail = (coming[_PLAN][key] for key in ("at", "keep", "detail"))
     # The ledger comes first, so that no later crash can refund spent privacy budget.
     _copy_ledger(folder, at, after)
+    for rel, content in coming[_PLAN].get("add", {}).items():  # absent in older folders
+        folder.write_bytes(rel, b64decode(content), private=True)
     if _stored_state_digest(folder, FINAL) != after["state"]:
         source = f"{at}/state.safetensors"
         if _stored_state_digest(folder, source) != after["state"]:

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn._core.files.safetensors_io import to_safetensors
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.data.source_layout import (
@@ -38,9 +39,9 @@ from dfl_unlearn.simulation.folder.data_manifest import (
     restore_peer_and_class_order,
 )
 from dfl_unlearn.simulation.folder.feature_verification import (
+    TRANSFORM,
     aligned_with_stored_transform,
     transform_tensors,
-    write_transform,
 )
 from dfl_unlearn.simulation.folder.format_version import ERASED, RETAINED
 from dfl_unlearn.simulation.folder.platforms import (
@@ -56,15 +57,16 @@ DEPARTED_TESTS = "departed_tests"
 """Key of a hash that covers the test samples of peers without training samples."""
 
 
-def store_retained_entry(
-    folder: RunFolder, known: Mapping[str, Any], data: PeerData
-) -> dict[str, Any]:
-    """Return the manifest's data entry for ``data``, and write the files it needs."""
+def retained_entry(
+    known: Mapping[str, Any], data: PeerData
+) -> tuple[dict[str, Any], dict[str, bytes]]:
+    """Return the manifest's data entry for ``data``, and the new files it needs."""
     entry = {key: x for key, x in known.items() if key != "source_fingerprint"}
+    files = {}
     if RETAINED not in known:
-        folder.write_tensors(LAYOUT, vars(SourceLayout.of(data)))
+        files[LAYOUT] = bytes(to_safetensors(LAYOUT, vars(SourceLayout.of(data))))
     if "transform" not in known and (tensors := transform_tensors(data)):
-        write_transform(folder, data)
+        files[TRANSFORM] = bytes(to_safetensors(TRANSFORM, tensors))
         entry["transform"] = tensors_digest(tensors)
     rest = _remaining(data)
     facts: dict[str, Any] = {
@@ -82,7 +84,17 @@ def store_retained_entry(
     elif data.condition is not None and data.store.inputs.ndim == 2:
         facts["used_columns"] = used_columns(rest.store, rest.test).tolist()
     marks = forgotten_samples_entry(data)
-    return entry | marks | {"fingerprint": _fingerprint(rest), RETAINED: facts}
+    return entry | marks | {"fingerprint": _fingerprint(rest), RETAINED: facts}, files
+
+
+def store_retained_entry(
+    folder: RunFolder, known: Mapping[str, Any], data: PeerData
+) -> dict[str, Any]:
+    """Write the files of ``retained_entry`` and return the entry."""
+    entry, files = retained_entry(known, data)
+    for rel, content in files.items():
+        folder.write_bytes(rel, content, private=True)
+    return entry
 
 
 def read_retained_data(

@@ -28,7 +28,7 @@ from dfl_unlearn.simulation.folder.platforms import (
     stored_platforms,
     with_this_platform,
 )
-from dfl_unlearn.simulation.folder.retained_data import store_retained_entry
+from dfl_unlearn.simulation.folder.retained_data import retained_entry
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -152,10 +152,11 @@ def commit_outcome(
         platforms = stored_platforms(folder.read_json(f"{place}/{ATTEMPT}"))
         info = with_this_platform(manifest["info"], platforms)
         retained = outcome.run.data.without(outcome.request)
+        entry, files = retained_entry(manifest["data"], retained)
         after = {
             **manifest,
             "forgotten": [*manifest["forgotten"], request_to_dict(outcome.request)],
-            "data": store_retained_entry(folder, manifest["data"], retained),
+            "data": entry,
             "round": outcome.state.round,
             "ahead": ahead,
             "state": state_digest(outcome.state),
@@ -188,6 +189,7 @@ def commit_outcome(
             at=place,
             detail=f"{outcome.request.request_id} by {outcome.label}",
             keep_checkpoints=keep_checkpoints,
+            add=files,
             remove=_uncovered_releases(outcome, folder, place),
         )
         finish_commit(folder)

@@ -34,6 +34,7 @@ from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.errors import ReplayDivergedError, StoreCorruptError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.folder import platforms
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
@@ -355,6 +356,10 @@ def test_whitened_features_come_back_with_the_run_s_signs(
             run = commit(run, FineTune(rounds=1))
     if released:
         as_released(tmp_path)
+        known = RunFolder(tmp_path).read_json("manifest.json")
+        known["data"].pop("retained", None)  # a release hashed all samples
+        known["data"]["fingerprint"] = run.data.fingerprint()
+        RunFolder(tmp_path).write_json("manifest.json", known)
     again = load_run(tmp_path, data=features(raw()) if given else None)
     assert again.data.fingerprint() != run.data.fingerprint()
     assert_close(again.data.store.inputs, run.data.store.inputs)
