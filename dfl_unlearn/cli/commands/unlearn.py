@@ -196,6 +196,10 @@ def unlearn(
     print_info("")
     if commit:
         print_info(f"Committed: {folder} now holds the new state.")
+        print_info(
+            "To remove the forget set's remaining traces: "
+            f"dfl-unlearn erase {quote(strip_control_chars(run_name))}"
+        )
     else:
         print_info(
             "This was a trial: the run is unchanged. For a report of all trials: "

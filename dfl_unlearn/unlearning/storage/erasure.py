@@ -281,7 +281,7 @@ def _delete(place: Path) -> None:
 def _receipt(folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun) -> str:
     """Return the receipt; it is the same however often erasure was interrupted."""
     foreign = [
-        f"{place.name} in this folder, which this package did not write"
+        f"{place.name} in this folder, which is not one of the run's own files"
         for place in sorted(folder.root.iterdir())
         if not any(map(place.match, (*_KEPT, *_DELETED, ".*.tmp-*")))
     ]
