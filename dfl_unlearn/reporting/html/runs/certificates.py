@@ -184,7 +184,7 @@ def _guarantee_line(certificate: Certificate | None) -> str:
     whom = wording.SCOPES.get(certificate.scope)
     against = f", against {whom}" if whom else ""
     if certificate.status == "exact":
-        return f"As if the forget set had never been used{against}."
+        return f"Indistinguishable from {certificate.reference}{against}."
     it = "It" if certificate.status == "certified" else "Under assumptions it"
     return f"{it} is certified at {wording.format_epsilon_delta(certificate)}{against}."
 
