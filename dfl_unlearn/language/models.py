@@ -408,8 +408,9 @@ def sequence_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
 
 def _lora_target_modules(network: nn.Module, names: list[str]) -> list[str] | str:
     """Return the LoRA targets; in a vision-language model, only the language layers."""
-    if any("language_model" in name for name, _ in network.named_modules()):
-        return rf".*language_model.*\.({'|'.join(names)})"
+    for decoder in ("language_model", "text_model"):  # as in LLaVA and Idefics3
+        if any(decoder in name for name, _ in network.named_modules()):
+            return rf".*{decoder}.*\.({'|'.join(names)})"
     return names
 
 
