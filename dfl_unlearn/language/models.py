@@ -223,7 +223,7 @@ class LanguageModel(FlatModel):
         """Return ``folder`` after saving the model and its tokenizer there.
 
         It is created if needed and has the format of transformers, which
-        ``load_network`` reads.
+        ``load_network`` reads. A vision-language model's processor is saved too.
 
         Raises:
             InvalidArgumentError: If the folder is not empty.
@@ -233,6 +233,8 @@ class LanguageModel(FlatModel):
         if hasattr(network, "merge_and_unload"):
             network = _unfreeze_and_merge_residuals(network).merge_and_unload()
         _unfreeze_and_merge_residuals(network).save_pretrained(place)
+        if (processor := getattr(self.encoder, "processor", None)) is not None:
+            processor.save_pretrained(place)
         self.encoder.tokenizer.save_pretrained(place)
         return place
 
