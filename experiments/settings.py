@@ -10,7 +10,6 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict
 from functools import cache
 from hashlib import sha256
 from itertools import repeat
@@ -23,8 +22,11 @@ from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.files.config_file import parse_override
 from dfl_unlearn._core.graceful_shutdown import exit_with_parent
+from dfl_unlearn._core.settings_serialization import settings_to_dicts
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.experiment import override
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.unlearning.protocol_json import REGISTRIES
 
 R = TypeVar("R")
 S = TypeVar("S")
@@ -50,15 +52,10 @@ def choose(quick: S, full: S, doc: str | None, arguments: list[str] | None = Non
     parser.add_argument("overrides", nargs="*", metavar="key=value")
     args = parser.parse_args(arguments)
     base = quick if args.preset == "quick" else full
-    values = asdict(base)  # type: ignore[call-overload]
+    values = settings_to_dicts(base, REGISTRIES.values(), entries=vars)
     for text in args.overrides:
-        (key, *_), value = parse_override(text)
-        values[key] = value
-    values = {
-        key: list(value) if isinstance(value, tuple) else value
-        for key, value in values.items()
-    }
-    return parse_dataclass_strict(type(base), values, "settings")
+        override(values, *parse_override(text))
+    return parse_dataclass_strict(type(base), values, "settings", registries=REGISTRIES)
 
 
 def check_names(known: Iterable[str], **named: str | tuple[str, ...]) -> None:

@@ -6,6 +6,10 @@ each with its key path.
 
 The key ``use`` names a registered component, and the other keys of its table are its
 fields. TOML has no null, so the string ``"none"`` means None where a field allows it.
+
+A nested table changes only the keys that it has. The others keep their values in the
+default of the enclosing field, which may differ from the defaults of the nested class.
+If ``use`` names another component than that default, the component's defaults apply.
 """
 
 import dataclasses
@@ -130,14 +134,16 @@ class _TableParser:
         self.forms = forms
         self.errors: list[str] = []
 
-    def value(self, annotation: Any, value: Any, path: str) -> Any:
+    def value(self, annotation: Any, value: Any, path: str, default: Any = None) -> Any:
+        """Parse a value; a table is merged into the ``default`` of its field."""
         members = _union_members(annotation)
         if type(None) in members and value in (None, "none"):
             return None
         if isinstance(value, dict):
             for member in members:
-                if _takes_table(member, self.registries):
-                    return self._parse_table(member, value, path)
+                kind = self._type_of(default) if member is Any else member
+                if _takes_table(kind, self.registries):
+                    return self._parse_table(kind, value, path, default)
         elif isinstance(value, list):
             for member in members:
                 if typing.get_origin(member) in _SEQUENCES:
@@ -148,11 +154,18 @@ class _TableParser:
             # Lists are read element by element; pydantic cannot build all of them.
             single = [m for m in members if _is_scalar_type(m, self.registries)]
             if single:
-                kind: Any = Union[tuple(single)]  # noqa: UP007
+                kind = Union[tuple(single)]  # noqa: UP007
                 return self._parse_scalar(annotation, kind, value, path)
         return self._record_error(
             path, f"expected {_describe_type(annotation)}, got {_describe_value(value)}"
         )
+
+    def _type_of(self, default: Any) -> Any:
+        """Return the type that a field annotated ``Any`` has by its default."""
+        if not dataclasses.is_dataclass(default):
+            return Any
+        found = (kind for kind, known in self.registries.items() if known.find(default))
+        return next(found, type(default))
 
     def _record_error(self, path: str, message: str) -> None:
         self.errors.append(f"{path}: {message}" if path else message)
@@ -194,7 +207,9 @@ class _TableParser:
         except TypeError:  # unhashable elements of a set: reported already
             return None
 
-    def _parse_table(self, annotation: Any, table: dict[str, Any], path: str) -> Any:
+    def _parse_table(
+        self, annotation: Any, table: dict[str, Any], path: str, default: Any
+    ) -> Any:
         if typing.get_origin(annotation) in _MAPPINGS:
             kind = (*typing.get_args(annotation), Any, Any)[1]
             return {
@@ -202,11 +217,9 @@ class _TableParser:
                 for k, v in table.items()
             }
         if annotation in self.registries:
-            return self._parse_registry_entry(
-                annotation, self.registries[annotation], table, path
-            )
+            return self._parse_registry_entry(annotation, table, path, default)
         form = self.forms.get(annotation, annotation)
-        built = self._parse_dataclass(form, declared_settings(form), table, path)
+        built = self._parse_dataclass(form, table, path, default)
         if annotation in self.forms and built is not None:
             return self._instantiate(
                 built.build, {}, path, names=declared_settings(form)
@@ -214,9 +227,11 @@ class _TableParser:
         return built
 
     def _parse_registry_entry(
-        self, annotation: Any, registry: Registry[Any], table: dict[str, Any], path: str
+        self, annotation: Any, table: dict[str, Any], path: str, default: Any
     ) -> Any:
-        name = table.get("use", _default_entry_name(annotation))
+        registry = self.registries[annotation]
+        usual = default if isinstance(default, str) else registry.find(default)
+        name = table.get("use", usual or _default_entry_name(annotation))
         at = _join_key_path(path, "use")
         if not isinstance(name, str):
             known = ", ".join(registry.names())
@@ -236,7 +251,9 @@ class _TableParser:
             )
         rest = {key: value for key, value in table.items() if key != "use"}
         if inspect.isclass(entry):
-            return self._parse_dataclass(entry, declared_settings(entry), rest, path)
+            return self._parse_dataclass(
+                entry, rest, path, default if name == usual else None
+            )
         own = (
             declared_settings(annotation)
             if dataclasses.is_dataclass(annotation)
@@ -257,8 +274,14 @@ class _TableParser:
         )
 
     def _parse_dataclass(
-        self, cls: Any, settings: dict[str, Setting], table: dict[str, Any], path: str
+        self, cls: Any, table: dict[str, Any], path: str, default: Any
     ) -> Any:
+        settings = declared_settings(cls)
+        if dataclasses.is_dataclass(cls) and isinstance(default, cls):
+            settings = {
+                key: dataclasses.replace(setting, default=getattr(default, key))
+                for key, setting in settings.items()
+            }
         before = len(self.errors)
         read = self._parse_fields(settings, table, path)
         return (
@@ -279,8 +302,9 @@ class _TableParser:
         read = {}
         for key, setting in settings.items():
             if key in known:
+                at = _join_key_path(path, key)
                 read[key] = self.value(
-                    setting.annotation, table[key], _join_key_path(path, key)
+                    setting.annotation, table[key], at, setting.default
                 )
             elif setting.required:
                 needed = _describe_type(setting.annotation)

@@ -58,10 +58,39 @@ def implied_legacy_fields(cls: Any, table: Mapping[str, Any]) -> dict[str, Any]:
     to override a stored experiment. Nothing is returned for it, so the current defaults
     apply.
     """
-    if cls.__name__ not in MEANT or not cls.__module__.startswith("dfl_unlearn."):
-        return {}
-    stored = _first_release_fields()[cls.__name__] & {f.name for f in fields(cls)}
-    return dict(MEANT[cls.__name__]) if stored <= table.keys() else {}
+    return dict(MEANT.get(cls.__name__, {})) if _is_stored(cls, table) else {}
+
+
+def with_nested_class_defaults(
+    cls: Any, table: Mapping[str, Any], registry: Registry[Any], *, partial: bool
+) -> dict[str, Any]:
+    """Complete the tables nested in that of ``cls`` with their classes' own defaults.
+
+    That is what an omitted field of a stored table stands for, whereas the parser would
+    take it from the default of the enclosing field. With ``partial``, tables written by
+    a user are completed too, as version 0.1.0 read them. ``registry`` resolves ``use``.
+    """
+    found = dict(table)
+    for key, setting in declared_settings(cls).items():
+        if not isinstance(inner := table.get(key), Mapping):
+            continue
+        name, kind = inner.get("use"), type(setting.default)
+        named = isinstance(name, str) and name in registry
+        nested: Any = registry.get(str(name)) if named else kind
+        if not is_dataclass(nested):
+            continue
+        found[key] = with_nested_class_defaults(
+            nested, inner, registry, partial=partial
+        )
+        if nested is kind and (partial or _is_stored(kind, inner)):
+            own = {
+                field: each.default
+                for field, each in declared_settings(kind).items()
+                if not each.required
+                and not _strictly_equal(each.default, getattr(setting.default, field))
+            }
+            found[key] = settings_to_dicts(own, (registry,)) | found[key]
+    return found
 
 
 def settings_to_dicts(
@@ -118,6 +147,14 @@ def drop_options_at_legacy_value(kind: str, given: Mapping[str, Any]) -> dict[st
         for name, value in given.items()
         if name in first or name not in meant or value != meant[name]
     }
+
+
+def _is_stored(cls: Any, table: Mapping[str, Any]) -> bool:
+    """Return whether a table has every field that is always stored for our class."""
+    first = _first_release_fields().get(cls.__name__)
+    if first is None or not cls.__module__.startswith("dfl_unlearn."):
+        return False
+    return first & {f.name for f in fields(cls)} <= table.keys()
 
 
 def _field_default(field: Any) -> Any:

@@ -135,9 +135,6 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     if isinstance(data, dict):
         table["data"] = {"partition": {}, **data}
     if isinstance(training, dict):
-        trainer = training.get("trainer", {})
-        if isinstance(trainer, dict):
-            training = {**training, "trainer": {"use": "d-sgd", **trainer}}
         table["training"] = {"seed": seed, **training}
     topology, graph = table["topology"], None
     if isinstance(topology, dict) and isinstance(topology.get("use"), str):

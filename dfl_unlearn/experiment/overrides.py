@@ -9,14 +9,16 @@ from dfl_unlearn.errors import (
     ConfigError,
 )
 from dfl_unlearn.topology.generators import topologies
+from dfl_unlearn.unlearning.single_model.interface import methods
 
 _INDEX = re.compile(r"[0-9]{1,9}")
+_METHOD_KEYS = ("method", "counterpart", "base")
 
 
 def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
     """Set the entry at ``keys`` in nested tables, in place; lists are indexed from 0.
 
-    Missing tables along the path are created.
+    Missing tables along the path are created, and a method's name becomes its table.
 
     Raises:
         ConfigError: If a key leads into a scalar, or an index is out of range.
@@ -52,7 +54,10 @@ def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
                 f"{validate.safe_repr(at)}"
             )
         if not last:
-            at = at.setdefault(index, {}) if isinstance(at, dict) else at[index]
+            inner = at.setdefault(index, {}) if isinstance(at, dict) else at[index]
+            if index in _METHOD_KEYS and isinstance(inner, str) and inner in methods:
+                at[index] = {"use": inner}
+            at = at[index]
         elif index == "use" and at.get("use") not in (None, value):
             # The old entry's fields would be unknown keys of the new one.
             sized = isinstance(value, str) and value in topologies

@@ -9,6 +9,7 @@ from dfl_unlearn._core.settings_serialization import (
     implied_legacy_fields,
     settings_to_dicts,
     stored_fields,
+    with_nested_class_defaults,
 )
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.registry import Registry
@@ -40,7 +41,8 @@ def protocol_of(form: Mapping[str, Any]) -> UnlearningProtocol:
 def fill_omitted_fields(form: Any, *, earlier_defaults: bool = False) -> Any:
     """Fill in the values that a stored protocol's omitted fields stand for.
 
-    With ``earlier_defaults``, a user-written table also gets the earlier defaults.
+    With ``earlier_defaults``, a user-written table also gets the earlier defaults,
+    and its nested tables are not merged into the defaults of the protocol or method.
 
     Returns:
         The completed table, or ``form`` itself if it is not a registered protocol's.
@@ -54,4 +56,5 @@ def fill_omitted_fields(form: Any, *, earlier_defaults: bool = False) -> Any:
         if earlier_defaults
         else implied_legacy_fields(cls, form)
     )
-    return {**meant, **form}
+    filled = with_nested_class_defaults(cls, form, methods, partial=earlier_defaults)
+    return {**meant, **filled}
