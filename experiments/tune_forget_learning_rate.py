@@ -294,17 +294,17 @@ def table_of(name: str, method: Method) -> dict[str, Any]:
     return table if table["use"] != name else {k: table[k] for k in table if k != "use"}
 
 
-def _written(value: Any) -> Any:
-    """Return a nested table with what differs from the defaults of its class."""
+def _written(value: Any, default: Any = None) -> Any:
+    """Return a nested table with what differs from the default it is merged into."""
     if not is_dataclass(value):
         return value
     known = type(value) in map(methods.get, methods)
-    plain = methods.build(methods.name_of(value)) if known else type(value)()
+    plain = default if type(default) is type(value) else type(value)()
     table: dict[str, Any] = {"use": methods.name_of(value)} if known else {}
     for field in fields(value):
         own = getattr(value, field.name)
         if own != getattr(plain, field.name):
-            table[field.name] = _written(own)
+            table[field.name] = _written(own, getattr(plain, field.name))
     return table
 
 
