@@ -25,6 +25,7 @@ from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.reporting.results.sweep_cases import PLAN_FORMAT, read_sweep_plan
 from dfl_unlearn.reporting.results.sweep_view import PLAN, shown
 from dfl_unlearn.simulation.training_cache.shared_training_index import INDEX
+from dfl_unlearn.unlearning.protocol_json import fill_omitted_fields
 
 
 def with_folder_version_defaults(root: Path, sweep: Sweep) -> Sweep:
@@ -48,6 +49,10 @@ def serialize_plan(
 ) -> dict[str, Any]:
     """Serialize for ``sweep.json``; a ``base`` valid on its own gets all defaults."""
     base = sweep.tables
+    if sweep.earlier_defaults and isinstance(forms := base.get("unlearning"), list):
+        base["unlearning"] = [
+            fill_omitted_fields(form, earlier_defaults=True) for form in forms
+        ]
     # The axes may supply what the base lacks.
     with suppress(DflUnlearnError), holding(sweep.objects):
         base = to_json_value(to_config(read_experiment(base)))
