@@ -85,7 +85,9 @@ _PARTITION = (
     "the guarantee compares the peers' training sets as they were partitioned"
 )
 NEVER_HAD = "a run that never had the forget set"
-EMPTY_POSITIONS = "retraining with the forget set's batch positions left empty"
+EMPTY_POSITIONS = (
+    "retraining that keeps the original batch schedule but skips the forgotten samples"
+)
 """The reference of training that keeps the batches and steps of the stored samples."""
 _REFERENCE = re.compile(r"(?:the reference is|compares with) (.+?)(?:;|, not |$)")
 

@@ -58,10 +58,9 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     width = max(11, len(f" round {rounds}"))
     lines = [
         f"INFLUENCE  Effect of {who}'s data on the models{MEASURED[trace.mode]}",
-        "  Each value is one model's share of the total effect, by its distance in "
-        f"hops from {who}.",
-        "  Peers at the same distance are averaged. An even spread "
-        f"gives each {1 / len(trained.topology.members):.2%}.",
+        f"  Rows group the peers by their distance from {who}, in hops.",
+        "  Values are the mean share of the total effect per peer "
+        f"({1 / len(trained.topology.members):.2%} if it is spread evenly).",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):

@@ -47,7 +47,8 @@ class Reach:
 
     def __str__(self) -> str:
         """Return the rounds as a sentence that marks estimates as such."""
-        return f"{self.who} has reached {self._describe_extent()}{MEASURED[self.mode]}"
+        extent = f"{self._describe_extent()}{MEASURED[self.mode]}"
+        return f"the influence of {self.who} has reached {extent}"
 
     def _describe_extent(self) -> str:
         end = f"by the last round ({self.rounds})"
@@ -55,7 +56,7 @@ class Reach:
             return f"{self.reached} of {self.peers} peers {end}"
         first = f"all peers by round {self.everybody}"
         low, high = (f"{percent / self.peers:.3g} %" for percent in (10, 50))
-        held = f"every model has received {low} of the total effect"
+        held = f"every model has received at least {low} of the total effect"
         if self.tenth is None:
             return f"{first}, but not {held} {end}"
         if self.half is None:

@@ -18,7 +18,7 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-TENTH = "every model has received 3.33 % of the total effect"
+TENTH = "every model has received at least 3.33 % of the total effect"
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):
         rounds=np.array([1, 4, 7, 21])[:count],
         norms=5 * SHARES[:count],
     ).reach()
-    assert str(reach) == f"peer 0 has reached {words}"
+    assert str(reach) == f"the influence of peer 0 has reached {words}"
     wanted = [4, 7, 21][: count - 1] + [None] * (4 - count)
     assert [reach.everybody, reach.tenth, reach.half] == wanted
 
@@ -51,7 +51,7 @@ def test_everybody_is_reached_after_a_round_per_hop_from_a_peer_by_its_name():
     run = simulate(graph, blobs([6] * 5), "logistic", SimulationConfig(rounds=8))
     for name, farthest in nx.eccentricity(graph).items():
         assert influence(run, name).reach().everybody == farthest
-    assert str(influence(run, 1).reach()).startswith("peer 1 (bob) has reached all")
+    assert "of peer 1 (bob) has reached all" in str(influence(run, 1).reach())
     assert "estimated" in str(influence(run, 1, mode="mixing_power").reach())
     for wrong, message in (("bobb", "did you mean 'bob'"), (5, "got 5"), (-1, "-1")):
         with pytest.raises(UnknownPeerError, match=message):

@@ -65,7 +65,7 @@ _STANDARD = (
     (
         "attack-success",
         "attack success",
-        "test images with the backdoor trigger that get the target class",
+        "test images with the backdoor trigger that are classified as the target",
         "fraction",
     ),
     (

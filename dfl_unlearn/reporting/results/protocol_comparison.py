@@ -34,7 +34,7 @@ MOST_NAMED = 5
 COSTS = {
     "gradients": "per-sample gradient evaluations of all peers",
     "bytes": "total size of all messages",
-    "peers": "number of peers that compute, which may include the forgotten peer",
+    "peers": "number of peers that compute (the unlearned peer may be one of them)",
     "time": "duration on the simulated network, not wall time",
 }
 """Names and descriptions of the cost columns."""
@@ -188,8 +188,8 @@ def default_metric_columns(run: TrainedRun) -> tuple[Column, ...]:
         Column(
             metric=TRIGGER,
             title="attack success rate",
-            meaning="fraction of test images with the backdoor trigger that get the "
-            "target class",
+            meaning="fraction of test images with the trigger that are classified as "
+            "the target",
         ),
         Column(
             metric=CLASS,

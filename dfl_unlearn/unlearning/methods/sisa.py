@@ -255,7 +255,10 @@ class Sisa:
                 )
             )
         certificate = exact_certificate(methods.name_of(self), task, *assumptions)
-        reference = "the reference is SISA with the forget set's positions left empty"
+        reference = (
+            "the reference is SISA training that keeps the original shards and batch "
+            "schedule but skips the forgotten samples"
+        )
         return replace(certificate, covers=(COVERS,), notes=(reference,))
 
 

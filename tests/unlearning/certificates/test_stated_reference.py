@@ -53,8 +53,8 @@ def test_retraining_claims_a_run_that_never_had_the_samples_only_if_it_is_one(
         ("fast-retrain", "L-BFGS from zero without the forget set"),
         (
             "newton-fisher",
-            "the exact minimizer on the retain set plus the same noise and recovery "
-            "rounds",
+            "the exact minimizer on the retain set, after the same noise and "
+            "follow-up training (recovery rounds)",
         ),
     ],
 )
@@ -70,6 +70,13 @@ def test_a_retraining_certificate_of_a_released_version_names_the_empty_position
         replace(certificate, notes=certificate.notes[1:]).reference == EMPTY_POSITIONS
     )
     assert replace(certificate, notes=()).reference == NEVER_HAD
+
+
+def test_a_stored_certificate_keeps_the_wording_of_its_reference():
+    stated = "retraining with the forget set's batch positions left empty"
+    certificate = unlearn(trained(3), REQUEST, "retrain").certificate
+    text = certificate.to_json().replace(EMPTY_POSITIONS, stated)
+    assert Certificate.from_json(text).reference == stated
 
 
 def test_a_partition_by_labels_is_stated_and_does_not_lower_the_status():

@@ -31,7 +31,7 @@ _BALL_ROUNDING = 1e-9  # exceeds the rounding error of norms and quotients
 _MOSTLY_NOISE = 0.1
 _LEARNS_AGAIN = (
     "The initial noise of rr-du erases the trained model, and the random walk then "
-    "relearns it. The result therefore hardly depends on ε."
+    "trains a new one. The result therefore hardly depends on ε."
 )
 
 
@@ -49,8 +49,8 @@ class RrDuVariant(ABC):
     needs_record = False
     nominal = False
     compares_with = (
-        "the exact minimizer on the retain set, released with the same noise and "
-        "followed by the same walk, not a finite retraining run"
+        "the exact minimizer on the retain set, after the same noise and random "
+        "walk, not a finite retraining run"
     )
 
     def __init__(self, protocol: RrDuFields, ball: float | None = None) -> None:
@@ -121,8 +121,8 @@ class PublicBallVariant(RrDuVariant):
     """Project the initial model onto a public ball; works for any model."""
 
     compares_with = (
-        "any model that never had the forget set, projected onto the same ball, "
-        "released with the same noise and followed by the same walk"
+        "any model that never had the forget set, after the same norm clipping, "
+        "noise and random walk"
     )
 
     def cap(
