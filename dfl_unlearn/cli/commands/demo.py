@@ -35,9 +35,10 @@ _INTRODUCTION = """\
 Eight peers on a ring train a digit classifier by gossip, without a server.
 Peer 3 plants a backdoor: it gives half of its images a white corner (the trigger) \
 and the label 0.
-Four protocols then unlearn peer 3's data (the request has the ID r0):
+Peer 3's data must then be unlearned (this is request r0). Four protocols are compared:
   newton-fisher  Newton steps on the remaining data, plus noise
-  rr-du          randomized-restart decentralized unlearning (RR-DU): a random walk
+  rr-du          randomized-restart decentralized unlearning: noise, then \
+training on a random walk
   fine-tune      further training on the remaining data
   retrain        training from scratch on the remaining data"""
 
@@ -87,8 +88,8 @@ def _print_exact_unlearning(result: "ProtocolComparison") -> None:
         "classifier"
     )
     rows = (
-        "(retrained) is the reference to match. fast-retrain shows what it costs the "
-        "peers to retrain."
+        "The row (retrained) is the reference to match. fast-retrain is retraining "
+        "with a direct solver."
     )
     print_paragraph(
         [heading, rows, *table, *textwrap.wrap(_describe_one_shot(result), 100)]
