@@ -8,7 +8,12 @@ import torch
 from torch import nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.errors import DependencyError, InputFileError, MissingDataError
+from dfl_unlearn.errors import (
+    DependencyError,
+    InputFileError,
+    InvalidArgumentError,
+    MissingDataError,
+)
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.texts import Encoder
 
@@ -22,16 +27,31 @@ class ModelSpec:
             that accesses the internet.
         name: The folder, or the model's id.
         dtype: dtype of the frozen weights.
+        revision: A branch, tag or commit on the hub; None is the main branch.
     """
 
     source: Literal["path", "hub"] = "path"
     name: str
     dtype: Literal["float32", "bfloat16"] = "float32"
+    revision: str | None = None
 
     def __post_init__(self) -> None:
         """Check the fields."""
         validate.one_of(("path", "hub"), source=self.source)
         validate.one_of(("float32", "bfloat16"), dtype=self.dtype)
+        if self.revision is None:
+            return
+        got = validate.safe_repr(self.revision)
+        if not isinstance(self.revision, str) or not self.revision.strip():
+            raise InvalidArgumentError(
+                f"revision: must be the name of a branch, tag or commit, got {got}; "
+                "leave it out for the main branch"
+            )
+        if self.source == "path":
+            raise InvalidArgumentError(
+                f"revision: must be left out for a folder, got {got}; to load from "
+                "the model hub, use source='hub' (--hub)"
+            )
 
 
 def load_network(spec: ModelSpec) -> tuple[nn.Module, Encoder]:
@@ -72,11 +92,18 @@ def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
             f"{_start_of_error_message(error)}; install it"
         ) from error
     except (OSError, ValueError, KeyError, SafetensorError) as error:
+        at = (
+            f" at revision {validate.safe_repr(spec.revision)}" if spec.revision else ""
+        )
+        remedy = (
+            "save both there with save_pretrained"
+            if spec.source == "path"
+            else "check the name, the revision and the connection to the hub"
+        )
         raise InputFileError(
             f"name: must be a model for {kind.__name__} with weights as safetensors "
-            f"and a tokenizer, got {validate.safe_repr(spec.name)}: "
-            f"{_start_of_error_message(error)}; save both there with save_pretrained, "
-            "or name another model"
+            f"and a tokenizer, got {validate.safe_repr(spec.name)}{at}: "
+            f"{_start_of_error_message(error)}; {remedy}, or name another model"
         ) from error
 
 
@@ -86,7 +113,7 @@ def _start_of_error_message(error: Exception) -> str:
     return validate.strip_control_chars(lines[0]).rstrip(".")[:160]
 
 
-def origin(spec: ModelSpec) -> dict[str, bool]:
+def origin(spec: ModelSpec) -> dict[str, Any]:
     """Return the ``from_pretrained`` arguments for a model's location.
 
     They forbid remote code, and downloads unless the source is ``hub``.
@@ -99,4 +126,5 @@ def origin(spec: ModelSpec) -> dict[str, bool]:
             f"name: must be a folder with config.json, got {spec.name}; save a model "
             "there with LanguageModel.save or save_pretrained, or use source='hub'"
         )
-    return {"local_files_only": spec.source == "path", "trust_remote_code": False}
+    place = {"local_files_only": spec.source == "path", "trust_remote_code": False}
+    return place if spec.revision is None else {**place, "revision": spec.revision}

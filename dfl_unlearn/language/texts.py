@@ -6,7 +6,7 @@ the padding token.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -208,12 +208,20 @@ class Encoder:
         template: The prompt template.
         longest: Maximum number of tokens per text; the rest is truncated.
         chat: Whether the tokenizer's chat template replaces ``template``.
+        system: The system message before every question. None keeps the chat
+            template's default, and "" omits it, which shortens every text.
     """
 
     tokenizer: Any
     template: PromptTemplate = PromptTemplate()
     longest: int = 256
     chat: bool = False
+    system: str | None = field(default=None, kw_only=True)
+
+    def __post_init__(self) -> None:
+        """Check the system message."""
+        if self.system is not None:
+            validate.of_type(str, system=self.system)
 
     @property
     def start(self) -> list[int]:
@@ -230,7 +238,8 @@ class Encoder:
         """Return the prompt tokens of a question."""
         if self.chat:
             return self._chat_tokens(question)
-        return self.start + self.tokens(self.template.prompt(question))
+        system = f"{self.system}\n" if self.system else ""
+        return self.start + self.tokens(system + self.template.prompt(question))
 
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
         """Return a text's prompt tokens and its target tokens."""
@@ -278,10 +287,42 @@ class Encoder:
             {"role": role, "content": text}
             for role, text in zip(roles, (question, *answer), strict=False)
         ]
-        found: list[int] = self.tokenizer.apply_chat_template(
-            said, add_generation_prompt=not answer, return_dict=False
-        )
-        return list(found)
+
+        def render(messages: list[dict[str, str]]) -> list[int]:
+            return list(
+                self.tokenizer.apply_chat_template(
+                    messages,
+                    add_generation_prompt=messages[-1]["role"] == "user",
+                    return_dict=False,
+                )
+            )
+
+        if self.system is None:
+            return render(said)
+        from jinja2 import TemplateError
+
+        system = [{"role": "system", "content": self.system}]
+        try:
+            whole = render(system + said)
+            if self.system:
+                return whole
+            turn = render(system)
+        except TemplateError as error:
+            if not self.system:
+                return render(said)  # the template has no separate system turn
+            raise InvalidArgumentError(
+                "system: must be None for a chat template that rejects system "
+                f"messages, got {validate.safe_repr(self.system)}; put the text into "
+                "the questions"
+            ) from error
+        # A template may insert its default when there is no system message, so render
+        # an empty one and cut its turn off, keeping the beginning-of-sequence token.
+        if whole[: len(turn)] != turn:
+            return render(said)
+        rest = whole[len(turn) :]
+        if turn[:1] == self.start != rest[:1]:
+            rest = self.start + rest
+        return min(render(said), rest, key=len)
 
     def join(self, pairs: Sequence[tuple[list[int], list[int]]]) -> Encoded:
         """Return one batch from at least one pair of prompt and target tokens.

@@ -60,6 +60,7 @@ def test_there_are_these_methods():
         "rmu",
         "task-vector",
         "lune",
+        "negative-fine-tune",
         "scope-aware",
     }
 

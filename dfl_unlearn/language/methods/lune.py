@@ -5,7 +5,9 @@ the rest is reconstruction]. The loss is the training loss on wrong answers, so 
 bounded below and cannot diverge as gradient ascent does.
 
 The forget set is hidden, not removed: without the adapter the model answers as before.
-Because no retain set is used, similarly worded facts are damaged too.
+As published it uses no retain set, so similarly worded facts are damaged too; the
+optional retain term is our addition. The paper's baseline, ``negative-fine-tune``,
+minimizes the same loss and may train all weights.
 """
 
 from dataclasses import dataclass, field, replace
@@ -17,6 +19,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.language.models import LoraModel
+from dfl_unlearn.language.texts import Text
 from dfl_unlearn.language.training.losses import answer_cross_entropy
 from dfl_unlearn.language.training.refusal_answers import (
     require_qa_pairs,
@@ -24,6 +27,7 @@ from dfl_unlearn.language.training.refusal_answers import (
 )
 from dfl_unlearn.language.training.shared_loop import (
     FORGETS,
+    RETAINS,
     TextStep,
     TextSteps,
     follow,
@@ -40,25 +44,23 @@ from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 _HIDES = "the adapter hides what was forgotten: without it the model answers as before"
 
 
-@methods.register("lune")
+@methods.register("negative-fine-tune")
 @dataclass(frozen=True, kw_only=True)
-class Lune:
-    """Train a LoRA adapter on wrong answers to the forget set; no certificate.
+class NegativeFineTune:
+    """Fine-tune a language model on wrong answers to the forget set; no certificate.
 
     Attributes:
         steps: Step count, batch size and optimizer.
         answers: ``counterfactual`` uses a text's ``negatives``; ``refusal`` uses
             refusal answers, which generalize to all questions.
         alternatives: Maximum number of wrong answers per question, used in turn.
+        retain_weight: Weight of the retain loss; at 0 the retain set is not read.
     """
 
-    steps: TextSteps = field(
-        default_factory=lambda: TextSteps(
-            count=80, optimizer=LocalOptimizer(kind="adamw", learning_rate=2e-3)
-        )
-    )
+    steps: TextSteps = field(default_factory=TextSteps)
     answers: Literal["counterfactual", "refusal"] = "counterfactual"
     alternatives: int = 3
+    retain_weight: float = 0.0
 
     uses: ClassVar[frozenset[TaskPart]] = FORGETS
 
@@ -66,30 +68,63 @@ class Lune:
         """Check the fields."""
         validate.one_of(("counterfactual", "refusal"), answers=self.answers)
         validate.integer(alternatives=self.alternatives, at_least=1)
+        validate.number(retain_weight=self.retain_weight, at_least=0)
+        if self.retain_weight:  # not a property: ``takes_texts`` reads the class's
+            object.__setattr__(self, "uses", RETAINS)
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the mean negative log-likelihood of wrong answers.
+        """Return the cross-entropy of wrong answers plus the weighted retain loss.
 
         Raises:
             UnsupportedRequestError: If a text has no wrong answers.
         """
-        asked = require_qa_pairs(step.forget, "lune")
+        batch = step.encode(self._with_wrong_answers(step))
+        loss = answer_cross_entropy(step.logits(batch), batch)
+        if not self.retain_weight:
+            return loss
+        return loss + self.retain_weight * step.retained_loss()
+
+    def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
+        """Return the parameters after the steps."""
+        return follow(self, task, rng)
+
+    def _with_wrong_answers(self, step: TextStep) -> list[Text]:
+        name = methods.name_of(self)
+        asked = require_qa_pairs(step.forget, name)
         if self.answers == "refusal":
-            batch = step.encode(with_refusal_answers(asked, step.generator()))
-            return answer_cross_entropy(step.logits(batch), batch)
+            return with_refusal_answers(asked, step.generator())
         if not all(text.negatives for text in asked):
             raise UnsupportedRequestError(
-                "request: lune needs wrong answers, got a text without negatives; give "
-                "QAPair(negatives=...) or use answers='refusal'"
+                f"request: {name} needs wrong answers, got a text without negatives; "
+                "give QAPair(negatives=...) or use answers='refusal'"
             )
         wrong = [text.negatives[: self.alternatives] for text in asked]
-        batch = step.encode(
-            [
-                replace(text, answer=answers[step.number % len(answers)])
-                for text, answers in zip(asked, wrong, strict=True)
-            ]
+        return [
+            replace(text, answer=answers[step.number % len(answers)])
+            for text, answers in zip(asked, wrong, strict=True)
+        ]
+
+
+@methods.register("lune")
+@dataclass(frozen=True, kw_only=True)
+class Lune(NegativeFineTune):
+    """Train a LoRA adapter on wrong answers to the forget set; no certificate.
+
+    Attributes:
+        steps: Step count, batch size and optimizer. The default suits the built-in
+            tiny models; for a pretrained one, start with 12 steps at 4e-4.
+        answers: ``counterfactual`` uses a text's ``negatives``; ``refusal`` uses
+            refusal answers, which generalize to all questions.
+        alternatives: Maximum number of wrong answers per question, used in turn.
+        retain_weight: Weight of the retain loss; 0 is the published method, which
+            does not read the retain set.
+    """
+
+    steps: TextSteps = field(
+        default_factory=lambda: TextSteps(
+            count=80, optimizer=LocalOptimizer(kind="adamw", learning_rate=2e-3)
         )
-        return answer_cross_entropy(step.logits(batch), batch)
+    )
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the adapter after the steps; the base model stays bitwise identical.
@@ -100,6 +135,7 @@ class Lune:
         if not isinstance(task.model, LoraModel):
             raise UnsupportedModelError(
                 "model: must be a LoraModel for lune, got "
-                f"{type(task.model).__name__}; add a LoRA adapter to the model"
+                f"{type(task.model).__name__}; add a LoRA adapter to the model, or "
+                "train all weights with negative-fine-tune"
             )
         return follow(self, task, rng, notes=(_HIDES,))
