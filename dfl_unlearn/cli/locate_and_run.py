@@ -18,6 +18,7 @@ from dfl_unlearn.cli.output import (
     print_info,
     print_paragraph,
     print_results_path,
+    warn_if_quiet_and_nothing_forgotten,
 )
 from dfl_unlearn.errors import InputFileError
 
@@ -158,6 +159,8 @@ def _print_results(
         print_even_if_quiet(line)
     for side in comparison_tables(ResultsView.of(outcomes, tables)):
         print_paragraph(table_lines(side))
+    for outcome, table in zip(outcomes, tables, strict=True):
+        warn_if_quiet_and_nothing_forgotten(outcome, table)
 
 
 def _print_next_steps(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:

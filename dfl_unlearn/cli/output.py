@@ -84,6 +84,7 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
 
     if common.as_json:
         return
+    warn_if_quiet_and_nothing_forgotten(outcome, table)
     print_paragraph(comparison_lines([outcome], [table]))
     for note in outcome.notes:
         print_info(f"  {note}")
@@ -96,11 +97,26 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
         print_even_if_quiet(str(outcome.certificate))
 
 
+def warn_if_quiet_and_nothing_forgotten(
+    outcome: "Outcome", table: "ResultsTable"
+) -> None:
+    """Print the note that a protocol forgot nothing, if ``--quiet`` hides its table."""
+    from dfl_unlearn.reporting.results.forgetting_note import outcome_forgetting_note
+
+    if common.quiet and (
+        note := outcome_forgetting_note(outcome.label, outcome, table)
+    ):
+        print_error(f"warning: {note}")
+
+
 def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
     """Return an outcome and its metrics as JSON values."""
     from dataclasses import asdict
 
+    from dfl_unlearn.reporting.results.forgetting_note import outcome_forgetting_note
+
     certificate = outcome.certificate
+    note = outcome_forgetting_note(outcome.label, outcome, table)
     return {
         "request": outcome.request.request_id,
         "protocol": outcome.label,
@@ -109,7 +125,7 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
         else json.loads(certificate.to_json()),
         "status": outcome.status,
         "pending": {str(i): outcome.residual_influence[i][0] for i in outcome.pending},
-        "notes": list(outcome.notes),
+        "notes": [*outcome.notes, *([note] if note else [])],
         "cost": asdict(outcome.cost),
         "preparation": outcome.preparation and asdict(outcome.preparation),
         "metrics": [row for row in table.rows if row["peer"] == -1],

@@ -68,5 +68,15 @@ def test_what_cannot_be_done_is_said(arguments, words, known, tmp_path, capsys):
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(("rate", "warned"), [(1e-9, True), (0.02, False)])
+def test_a_run_that_forgot_nothing_says_so(rate, warned, known, capsys):
+    model, texts = known
+    given = ("steps.count=4", f"steps.optimizer.learning_rate={rate}")
+    assert called(model, *given, "--texts", texts, "--method", "npo", "--json") == 0
+    out, err = capsys.readouterr()
+    assert ("warning: npo forgot almost nothing" in err) == warned
+    assert ("raise steps.count" in " ".join(json.loads(out)["notes"])) == warned
+
+
 def test_numbers_may_be_ranges():
     assert parse_text_indices("3, 0-2,2") == [0, 1, 2, 3]

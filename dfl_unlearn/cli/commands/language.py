@@ -11,6 +11,7 @@ from dfl_unlearn.cli.output import (
     common,
     display_path,
     json_text,
+    print_error,
     print_even_if_quiet,
     print_info,
 )
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 
 _LORA = 8  # default LoRA rank for a method that needs an adapter
+_UNCHANGED = 0.9  # a forget set that keeps this share of its probability is reported
 
 
 def language(
@@ -114,6 +116,9 @@ def language(
     if out is not None:
         model.save(done.params, out)
         report["model"] = str(out)
+    if warning := _forgetting_warning(method, how, report["forgotten"]):
+        report["notes"].append(warning)
+        print_error(f"warning: {warning}")
     if common.as_json:
         print_even_if_quiet(json_text(report))
         return
@@ -133,6 +138,20 @@ def language(
     )
     if out is not None:
         print_info(f"model: {display_path(out)}")
+
+
+def _forgetting_warning(name: str, method: Any, found: dict[str, float] | None) -> str:
+    """Return a warning if the forget set is about as likely as before, or ""."""
+    if found is None or not found["after"] >= _UNCHANGED * found["before"]:
+        return ""
+    at = "base.steps" if hasattr(method, "base") else "steps"
+    remedy = f"; raise {at}.count or {at}.optimizer.learning_rate"
+    return (
+        f"{name} forgot almost nothing: the token probability of the forget set is "
+        f"{found['before']:.3g} before, {found['after']:.3g} after"
+        + remedy
+        * hasattr(getattr(method, "steps", None), "optimizer")
+    )
 
 
 def _get_text_method(name: str) -> Any:
