@@ -24,6 +24,7 @@ from dfl_unlearn.reporting.results.benchmark_trials import (
 )
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figures.sweep_labels import axis_display_names
+from dfl_unlearn.reporting.results.forgetting_note import forgetting_note
 from dfl_unlearn.reporting.results.protocol_comparison import (
     COSTS,
     PREPARATION,
@@ -448,6 +449,21 @@ def _columns(view: SweepView, blocks: Sequence[Block]) -> tuple[Column, ...]:
     )
 
 
+def _forgetting_notes(block: Block, *, titled: bool) -> Iterator[str]:
+    """Yield a note for each method that forgot almost nothing in a setting."""
+    means = {r.method: {m: c.mean for m, c in r.cells.items()} for r in block.rows}
+    again = means.get("retrained") or means.get("retrain", {})
+    for row in (row for row in block.rows if row.world == "after"):
+        if note := forgetting_note(
+            row.method + f" ({block.title})" * titled,
+            row.claim,
+            before=means.get("before", {}),
+            after=means[row.method],
+            retrained=again,
+        ):
+            yield note
+
+
 def _notes(blocks: Sequence[Block]) -> Iterator[str]:
     said = {b.title: [n for t in b.trials for n in t.case.notes] for b in blocks}
     if titles := [title for title, notes in said.items() if notes]:
@@ -465,6 +481,7 @@ def _notes(blocks: Sequence[Block]) -> Iterator[str]:
                 f"{row.method}{where} has only {row.runs} of its runs; another is "
                 f"{row.reason}".replace("another is failed", "another failed")
             )
+        yield from _forgetting_notes(block, titled=len(blocks) > 1)
     conditional = {
         trial.method: trial.attempt.certificate
         for block in blocks

@@ -21,6 +21,7 @@ from dfl_unlearn.engine.training.convergence_warnings import (
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
 from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS, certificate_status
+from dfl_unlearn.reporting.results.forgetting_note import outcome_forgetting_note
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.cost import Cost
@@ -353,7 +354,10 @@ def _table_notes(
             "to see an effect, plant a backdoor or forget a whole class."
         )
     for row in tried:
-        if row.outcome and row.outcome.certificate and "conditional" in row.status:
+        assert row.outcome is not None
+        if note := outcome_forgetting_note(row.name, row.outcome, row.table):
+            yield note
+        if row.outcome.certificate and "conditional" in row.status:
             yield from unproven_assumption_notes(row.outcome.certificate)
     said: dict[str, list[Row]] = {}
     for row in tried:
