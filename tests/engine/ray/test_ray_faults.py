@@ -51,6 +51,7 @@ def test_a_death_in_a_round_changes_no_bit(session, monkeypatch, entries, rebuil
     assert there.digest == clean().digest
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_a_death_in_a_network_that_fails_itself_changes_no_bit(session, monkeypatch):
     there = hooked(monkeypatch, "worker:16:after-compute:1", config=ROUGH)

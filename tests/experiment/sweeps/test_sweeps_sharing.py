@@ -69,6 +69,7 @@ def with_training(**training):
     return {"training": {"rounds": 3, **training}, "unlearning": protocols}
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize(
     "base",
     [
