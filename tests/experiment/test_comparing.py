@@ -30,6 +30,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment.compare_protocols import ProtocolComparison, compare
 from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.reporting.results.figures import influence_matrix
 from dfl_unlearn.simulation import simulator
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
@@ -38,6 +39,12 @@ PEER = ForgetRequest.whole_peer(1)
 DIGITS = PeerData.load("digits", peers=4)
 CORNER = Trigger(size=2, corner="top-left")
 REFUSING = NewtonFisher(residual_cap=1e-12, newton_steps_max=1)
+
+
+@pytest.fixture(autouse=True)
+def pages_without_a_replay_per_peer(monkeypatch):
+    """These tests read a page's comparison; its influence matrix takes the time."""
+    monkeypatch.setattr(influence_matrix, "_MOST_REPLAYED", 0)
 
 
 @pytest.fixture(scope="module")

@@ -47,6 +47,7 @@ def expected():
     return unlearn(run, ForgetRequest.whole_peer(2), "retrain").as_run().train(2)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize(
     "stop", ["peer 4 joins", "training for", "unlearning e", "retr"]
 )
