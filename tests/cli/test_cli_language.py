@@ -55,6 +55,8 @@ def test_a_model_in_a_folder_forgets_and_is_saved(known, tmp_path, capsys):
         (["MODEL", "--texts", "TEXTS", "--forget", "99"], "indices below 9"),
         (["MODEL", "--texts", "TEXTS", "--method", "gif"], "must support texts"),
         (["nowhere", "--texts", "TEXTS"], "must be a folder with config.json"),
+        (["MODEL", "--texts", "TEXTS", "--revision", "v1"], "left out for a folder"),
+        (["--revision", "v1"], "must come with MODEL and --hub"),
         (["--threads", "0"], "threads: must be an integer >= 1"),
         (["MODEL", "--texts", "TEXTS", "--out", "MODEL"], "nothing is overwritten"),
         (["MODEL", "--texts", "BROKEN"], "broken.jsonl:2: must be one JSON object"),

@@ -64,6 +64,10 @@ def language(
     hub: Annotated[
         bool, typer.Option("--hub", help="Treat MODEL as an id on the model hub.")
     ] = False,
+    revision: Annotated[
+        str | None,
+        typer.Option(help="Branch, tag or commit of MODEL on the hub (default: main)."),
+    ] = None,
     seed: Annotated[int, typer.Option(help="Random seed.")] = 0,
     threads: Annotated[
         int, typer.Option(help="Threads for linear algebra; use more for large models.")
@@ -100,7 +104,8 @@ def language(
         rank = _LORA if method == "lune" else 0
     check_installed("transformers", "tokenizers", *(("peft",) if rank else ()))
     with limited_threads(threads):
-        model, params = _load_model(name, texts, "hub" if hub else "path", rank, seed)
+        source: Literal["path", "hub"] = "hub" if hub else "path"
+        model, params = _load_model(name, texts, source, revision, rank, seed)
         done = run(model, params, chosen, how, seed=seed, threads=threads)
         kept = [k for k in range(len(model.texts)) if k not in set(chosen)]
         after = done.params
@@ -187,6 +192,7 @@ def _load_model(
     name: str | None,
     path: Path | None,
     source: Literal["path", "hub"],
+    revision: str | None,
     rank: int,
     seed: int,
 ) -> "tuple[LanguageModel, Tensor]":
@@ -206,6 +212,11 @@ def _load_model(
             f"MODEL, texts: must be given together, got {name or path} alone; omit "
             "both to use a small built-in model and its texts"
         )
+    if name is None and revision is not None:
+        raise InvalidArgumentError(
+            "revision: must come with MODEL and --hub, got it alone; leave it out to "
+            "use the small built-in model"
+        )
     if name is None or path is None:
         print_info("training a small model to memorize four fictitious authors")
         whole, start = trained_model(authors(4), TinySpec(steps=100, batch_size=16))
@@ -214,7 +225,8 @@ def _load_model(
         network, encoder, texts = whole.network(start), whole.encoder, whole.texts
     else:
         texts = read_texts(path)
-        network, encoder = load_network(ModelSpec(source=source, name=name))
+        spec = ModelSpec(source=source, name=name, revision=revision)
+        network, encoder = load_network(spec)
         if not rank:
             model = LanguageModel(network, encoder, texts)
             return model, model.start
