@@ -23,6 +23,16 @@ HERE = Path(__file__).parent
 PARTS = ("engine", "evaluation", "reporting", "unlearning")
 sys.path[:0] = [str(HERE), *(str(HERE / part) for part in PARTS)]
 
+# Modules outside tests/flower that train with Flower.
+WITH_FLOWER = {
+    "test_cli_flower",
+    "test_foreign_training",
+    "test_server_network",
+    "test_without_app_guards",
+}
+
+gc.set_threshold(20_000)  # collecting the tests makes many objects and little garbage
+
 settings.register_profile("untimed", deadline=None)  # tests never assert times
 settings.load_profile("untimed")
 
@@ -55,7 +65,6 @@ def parameter_values(callspec, names):
 def pytest_collection_finish():
     """Keep imported libraries and collected tests out of every garbage collection."""
     gc.freeze()
-    gc.set_threshold(20_000)
 
 
 def pytest_unconfigure():
@@ -64,10 +73,20 @@ def pytest_unconfigure():
 
 
 @pytest.fixture(autouse=True, scope="module")
-def small_heap():
-    """Freeze what earlier tests imported: Flower collects garbage for every message."""
+def small_heap(request):
+    """Keep what earlier tests left behind out of this module's garbage collections.
+
+    The Flower add-on freezes the heap itself, after counting the frozen objects. With
+    the millions that a test session holds, every count takes longer than a round.
+    """
     gc.collect()
     gc.freeze()
+    if request.path.parent.name == "flower" or request.path.stem in WITH_FLOWER:
+        gc.unfreeze()
+        yield
+        gc.freeze()
+    else:
+        yield
 
 
 class ProgressClock:

@@ -45,6 +45,13 @@ def file(tmp_path_factory):
     return write_report(outcomes, tmp_path_factory.mktemp("page") / "report.html")
 
 
+@pytest.fixture(scope="module")
+def page(browser, file):
+    """One drawn page for the tests that each use a part of their own."""
+    with opened(browser, file) as shared:
+        yield shared
+
+
 def click_peer(page, peer):
     page.tab.locator("#network").scroll_into_view_if_needed()
     place = page.js(
@@ -87,12 +94,11 @@ def test_the_first_screen_holds_contents_headline_and_comparison(browser, file):
         page.until(f"{current} === 'Guarantees'")
 
 
-def test_a_certificate_is_three_lines_until_it_is_unfolded(browser, file):
-    with opened(browser, file) as page:
-        claims = page.tab.locator(".claim")
-        assert [len(text.splitlines()) for text in claims.all_inner_texts()] == [3] * 3
-        claims.first.locator("summary").first.click()
-        assert "strong convexity" in claims.first.inner_text()
+def test_a_certificate_is_three_lines_until_it_is_unfolded(page):
+    claims = page.tab.locator(".claim")
+    assert [len(text.splitlines()) for text in claims.all_inner_texts()] == [3] * 3
+    claims.first.locator("summary").first.click()
+    assert "strong convexity" in claims.first.inner_text()
 
 
 @pytest.mark.matrix(cover=())
@@ -161,17 +167,14 @@ def test_the_last_of_quick_choices_stays_through_a_change_of_theme(browser, file
         assert drawn(page, "influence-heatmap")[0]["y"][0] == "peer 3, 0 hops"
 
 
-def test_all_figures_are_drawn_and_hostile_texts_stay_texts(browser, file):
-    with opened(browser, file) as page:
-        places = page.js("document.querySelectorAll('.chart').length")
-        drawn = page.js("document.querySelectorAll('.chart .main-svg').length")
-        assert places == 9
-        assert drawn >= places
-        assert page.js("document.querySelectorAll('main img').length") == 0
-        assert "<img src=x onerror=alert(2)>" in page.tab.inner_text("main")
-        assert (
-            page.js("document.querySelectorAll('main script:not([type])').length") == 0
-        )
+def test_all_figures_are_drawn_and_hostile_texts_stay_texts(page):
+    places = page.js("document.querySelectorAll('.chart').length")
+    drawn = page.js("document.querySelectorAll('.chart .main-svg').length")
+    assert places == 9
+    assert drawn >= places
+    assert page.js("document.querySelectorAll('main img').length") == 0
+    assert "<img src=x onerror=alert(2)>" in page.tab.inner_text("main")
+    assert page.js("document.querySelectorAll('main script:not([type])').length") == 0
 
 
 def test_the_slider_changes_colours_and_words(browser, file):
@@ -252,47 +255,42 @@ def test_the_choices_do_what_a_click_does_and_turn_the_question_round(browser, f
         )
 
 
-def test_tables_are_sorted_by_click_and_by_key(browser, file):
-    with opened(browser, file) as page:
-        page.tab.get_by_text("All costs").click()
-        table = page.tab.locator("table", has_text="test gap to retraining").first
-        head = table.locator("th", has_text="protocol")
-        names = lambda: table.locator("tbody td:first-child").all_inner_texts()  # noqa: E731
-        given = names()
-        assert head.get_attribute("aria-sort") == "none"
+def test_tables_are_sorted_by_click_and_by_key(page):
+    page.tab.get_by_text("All costs").click()
+    table = page.tab.locator("table", has_text="test gap to retraining").first
+    head = table.locator("th", has_text="protocol")
+    names = lambda: table.locator("tbody td:first-child").all_inner_texts()  # noqa: E731
+    given = names()
+    assert head.get_attribute("aria-sort") == "none"
+    head.locator("button").click()
+    assert head.get_attribute("aria-sort") == "ascending"
+    assert names() == sorted(given) != given
+    head.locator("button").focus()
+    page.tab.keyboard.press("Enter")
+    assert head.get_attribute("aria-sort") == "descending"
+    assert names() == sorted(given, reverse=True)
+    other = table.locator("th", has_text="guarantee")
+    other.locator("button").click()
+    assert head.get_attribute("aria-sort") == "none"
+
+
+def test_numbers_are_sorted_as_numbers_and_what_is_missing_stays_last(page):
+    page.tab.locator("#on-all-measurements summary").first.click()
+    table = page.tab.locator("table", has_text="standard deviation over peers").first
+    head = table.locator("th", has_text="retrained")
+    cells = lambda: table.locator("tbody td:nth-child(5)").all_inner_texts()  # noqa: E731
+    for direction in (1, -1):
         head.locator("button").click()
-        assert head.get_attribute("aria-sort") == "ascending"
-        assert names() == sorted(given) != given
-        head.locator("button").focus()
-        page.tab.keyboard.press("Enter")
-        assert head.get_attribute("aria-sort") == "descending"
-        assert names() == sorted(given, reverse=True)
-        other = table.locator("th", has_text="guarantee")
-        other.locator("button").click()
-        assert head.get_attribute("aria-sort") == "none"
+        found = cells()
+        full = [c for c in found if c != "-"]
+        values = [float(c.replace(",", "").split()[0]) for c in full]
+        assert "-" in found
+        assert found[: len(full)] == full
+        assert values == sorted(values, reverse=direction < 0)
 
 
-def test_numbers_are_sorted_as_numbers_and_what_is_missing_stays_last(browser, file):
-    with opened(browser, file) as page:
-        page.tab.locator("#on-all-measurements summary").first.click()
-        table = page.tab.locator(
-            "table", has_text="standard deviation over peers"
-        ).first
-        head = table.locator("th", has_text="retrained")
-        cells = lambda: table.locator("tbody td:nth-child(5)").all_inner_texts()  # noqa: E731
-        for direction in (1, -1):
-            head.locator("button").click()
-            found = cells()
-            full = [c for c in found if c != "-"]
-            values = [float(c.replace(",", "").split()[0]) for c in full]
-            assert "-" in found
-            assert found[: len(full)] == full
-            assert values == sorted(values, reverse=direction < 0)
-
-
-def test_bytes_are_sorted_by_their_size_not_by_their_digits(browser, file):
-    with opened(browser, file) as page:
-        sizes = page.js("['900 B', '431 kB', '1.8 MB', '2 GB'].map(page.number)")
+def test_bytes_are_sorted_by_their_size_not_by_their_digits(page):
+    sizes = page.js("['900 B', '431 kB', '1.8 MB', '2 GB'].map(page.number)")
     assert sizes == pytest.approx([900, 431e3, 1.8e6, 2e9])
 
 

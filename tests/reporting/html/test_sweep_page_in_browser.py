@@ -22,6 +22,13 @@ def file(tmp_path_factory):
     return write_report(root, root / "report.html")
 
 
+@pytest.fixture(scope="module")
+def page(browser, file):
+    """One drawn page for the tests that each use a part of their own."""
+    with opened(browser, file) as shared:
+        yield shared
+
+
 def drawn(page, name):
     """What plotly holds for a figure: names, first values across and up."""
     return page.js(
@@ -34,12 +41,9 @@ def choose(page, name, label):
     page.tab.locator(f"#{name}").select_option(label=label)
 
 
-def test_all_figures_are_drawn_and_hostile_texts_stay_texts(browser, file):
-    with opened(browser, file) as page:
-        assert page.js("document.querySelectorAll('.chart .main-svg').length") >= 4
-        assert page.js("document.querySelector('h1').textContent") == (
-            f"Sweep {HOSTILE}"
-        )
+def test_all_figures_are_drawn_and_hostile_texts_stay_texts(page):
+    assert page.js("document.querySelectorAll('.chart .main-svg').length") >= 4
+    assert page.js("document.querySelector('h1').textContent") == (f"Sweep {HOSTILE}")
 
 
 @pytest.mark.parametrize(("width", "columns"), [(1280, 3), (390, 1)])
@@ -58,17 +62,16 @@ def test_panels_fit_the_window_and_do_not_overlap(browser, tmp_path, width, colu
         assert a["right"] < b["left"] or a["bottom"] < b["top"]
 
 
-def test_another_metric_changes_the_figure_and_its_words(browser, file):
-    with opened(browser, file) as page:
-        words = "document.getElementById('explorer-words').textContent"
-        assert page.js(words).startswith("test accuracy, after: newton-fisher")
-        before = drawn(page, "explorer")
-        choose(page, "explorer-metric", "cost in gradient evaluations")
-        assert drawn(page, "explorer") != before
-        assert "newton-fisher 900 to 900 over 6 points" in page.js(words)
-        assert page.js(words) == page.js(
-            "document.getElementById('explorer').getAttribute('aria-label')"
-        )
+def test_another_metric_changes_the_figure_and_its_words(page):
+    words = "document.getElementById('explorer-words').textContent"
+    assert page.js(words).startswith("test accuracy, after: newton-fisher")
+    before = drawn(page, "explorer")
+    choose(page, "explorer-metric", "cost in gradient evaluations")
+    assert drawn(page, "explorer") != before
+    assert "newton-fisher 900 to 900 over 6 points" in page.js(words)
+    assert page.js(words) == page.js(
+        "document.getElementById('explorer').getAttribute('aria-label')"
+    )
 
 
 def test_another_axis_and_another_colour_change_the_figure(browser, file):
@@ -94,25 +97,23 @@ def test_a_metric_is_shown_in_a_world_where_it_has_values(browser, file):
         assert page.js(chosen) == "after"
 
 
-def test_the_setting_changes_the_curves_and_what_is_read_aloud(browser, file):
-    with opened(browser, file) as page:
-        before = drawn(page, "privacy-utility")
-        choose(page, "privacy-utility-choice", "topology = torus n=9")
-        after = drawn(page, "privacy-utility")
-        newton = {name: y for name, _, y in after}["newton-fisher"]
-        assert newton == pytest.approx([0.875, 0.88, 0.91])
-        assert before != after
-        label = "document.getElementById('privacy-utility').getAttribute('aria-label')"
-        assert page.js(label).startswith("With topology = torus n=9: newton-fisher")
+def test_the_setting_changes_the_curves_and_what_is_read_aloud(page):
+    before = drawn(page, "privacy-utility")
+    choose(page, "privacy-utility-choice", "topology = torus n=9")
+    after = drawn(page, "privacy-utility")
+    newton = {name: y for name, _, y in after}["newton-fisher"]
+    assert newton == pytest.approx([0.875, 0.88, 0.91])
+    assert before != after
+    label = "document.getElementById('privacy-utility').getAttribute('aria-label')"
+    assert page.js(label).startswith("With topology = torus n=9: newton-fisher")
 
 
-def test_the_map_follows_its_choices(browser, file):
+def test_the_map_follows_its_choices(page):
     values = "[...document.getElementById('heat').data[0].z].map(row => [...row])"
-    with opened(browser, file) as page:
-        newton = page.js(values)
-        assert newton[0] == pytest.approx([0.855, 0.875])
-        choose(page, "heat-protocol", "rr-du")
-        assert page.js(values)[0] == pytest.approx([0.705, 0.725])
+    newton = page.js(values)
+    assert newton[0] == pytest.approx([0.855, 0.875])
+    choose(page, "heat-protocol", "rr-du")
+    assert page.js(values)[0] == pytest.approx([0.705, 0.725])
 
 
 def shown_rows(page, table):
@@ -122,38 +123,36 @@ def shown_rows(page, table):
     )
 
 
-def test_words_keep_the_rows_that_have_them_all(browser, file):
-    with opened(browser, file) as page:
-        assert len(shown_rows(page, "cases-table")) == 18
-        page.tab.get_by_text("Show 18 cases").click()
-        page.tab.locator("#cases-table-filter").fill("torus done")
-        kept = shown_rows(page, "cases-table")
-        assert len(kept) == 9
-        assert all("torus" in row for row in kept)
-        status = "document.querySelector('#cases-table [role=status]').textContent"
-        assert page.js(status) == "9 of 18 rows"
-        page.tab.locator("#cases-table-filter").fill("")
-        assert len(shown_rows(page, "cases-table")) == 18
+def test_words_keep_the_rows_that_have_them_all(page):
+    assert len(shown_rows(page, "cases-table")) == 18
+    page.tab.get_by_text("Show 18 cases").click()
+    page.tab.locator("#cases-table-filter").fill("torus done")
+    kept = shown_rows(page, "cases-table")
+    assert len(kept) == 9
+    assert all("torus" in row for row in kept)
+    status = "document.querySelector('#cases-table [role=status]').textContent"
+    assert page.js(status) == "9 of 18 rows"
+    page.tab.locator("#cases-table-filter").fill("")
+    assert len(shown_rows(page, "cases-table")) == 18
 
 
-def test_a_heading_sorts_its_table_with_the_keyboard(browser, file):
-    with opened(browser, file) as page:
-        page.tab.get_by_text("Show 36 rows").click()
-        head = page.tab.locator("#summary-table th", has_text="after").first
-        column = (
-            "[...document.querySelectorAll('#summary-table tbody tr')]"
-            ".map(row => row.cells[7].textContent)"
-        )
-        before = page.js(column)
-        button = head.locator("button")
-        button.focus()
-        page.tab.keyboard.press("Enter")
-        after = page.js(column)
-        assert sorted(before) == sorted(after)
-        numbers = [float(v) for v in after if v != "-"]
-        assert numbers == sorted(numbers)
-        assert before != after
-        assert head.get_attribute("aria-sort") == "ascending"
+def test_a_heading_sorts_its_table_with_the_keyboard(page):
+    page.tab.get_by_text("Show 36 rows").click()
+    head = page.tab.locator("#summary-table th", has_text="after").first
+    column = (
+        "[...document.querySelectorAll('#summary-table tbody tr')]"
+        ".map(row => row.cells[7].textContent)"
+    )
+    before = page.js(column)
+    button = head.locator("button")
+    button.focus()
+    page.tab.keyboard.press("Enter")
+    after = page.js(column)
+    assert sorted(before) == sorted(after)
+    numbers = [float(v) for v in after if v != "-"]
+    assert numbers == sorted(numbers)
+    assert before != after
+    assert head.get_attribute("aria-sort") == "ascending"
 
 
 @pytest.mark.slow
