@@ -1,7 +1,7 @@
 """Tiny runs of every registered trainer, variant and schedule, for contract suites.
 
 A variant is a trainer with one other value in a field that is a choice or a switch. Run
-as a script with a folder, it begins every case there in a process that is then killed.
+as a script with a folder and cases, it begins each there in a process that is killed.
 """
 
 import os
@@ -129,8 +129,17 @@ MIXED = {
 }
 CASES = TRAINERS | VARIANTS | SCHEDULES | MIXED
 
+# Every trainer, a directed network, a changing network and a Byzantine peer.
+MAIN = {*TRAINERS, "push-sum,arcs", "epidemic-local", "robust-gossip,sign-flip"}
+
+
+def main_or_slow(cases):
+    """Parameters of which only the main cases run for every change."""
+    return [pytest.param(c, marks=() if c in MAIN else pytest.mark.slow) for c in cases]
+
+
+main_cases = pytest.mark.parametrize("case", main_or_slow(CASES))
 every_case = pytest.mark.parametrize("case", CASES)
-every_trainer = pytest.mark.parametrize("case", TRAINERS)
 
 
 def train(case, data=DATA, model="logistic", *, config=None, **options):
@@ -160,11 +169,11 @@ def same_state(one, other):
     return slots and one.params.equal(other.params)
 
 
-def _begin_and_die(root):
+def _begin_and_die(root, cases):
     execution = ExecutionConfig(checkpoint_every=2)
     train("d-sgd", folder=root / "whole")  # imports once what every child needs
     os.environ[FAULT] = "checkpoint:4:write"
-    for case in CASES:
+    for case in cases:
         if (child := os.fork()) == 0:
             train(case, folder=root / case / "run", execution=execution)
             os._exit(0)
@@ -173,4 +182,4 @@ def _begin_and_die(root):
 
 
 if __name__ == "__main__":
-    _begin_and_die(Path(sys.argv[1]))
+    _begin_and_die(Path(sys.argv[1]), sys.argv[2:])

@@ -57,6 +57,7 @@ def test_no_group_costs_more_than_the_bound(rate, noise, shifts, order):
     assert max(directions(rate, noise, shifts, order)) <= bound * (1 + 1e-6) + 1e-12
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(("size", "lost"), [(2, 1.02), (3, 1.12), (4, 1.04)])
 def test_the_bound_is_near_for_equal_records(size, lost):
@@ -82,6 +83,7 @@ def test_without_sampling_it_is_the_exact_rule_of_gaussians():
     assert group_curve(mechanism, 7) == rdp_curve_of(mechanism).group(7)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("rate", "noise", "times"), [(0.05, 4, 100), (0.01, 1, 1000), (0.9, 10, 5)]

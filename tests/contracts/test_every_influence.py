@@ -13,7 +13,8 @@ from trainings import (
     TRAINERS,
     USUAL,
     N,
-    every_case,
+    main_cases,
+    main_or_slow,
     train,
     trained,
 )
@@ -58,7 +59,7 @@ def weighted(case, weight, rounds=ROUNDS):
     return train(case, data, model, config=replace(CASES[case], rounds=rounds))
 
 
-@pytest.mark.parametrize("case", LINEAR)
+@pytest.mark.parametrize("case", main_or_slow(LINEAR))
 def test_the_derivative_is_the_difference_quotient(case):
     less, run, more = (weighted(case, 1 + step) for step in (-1e-5, 0, 1e-5))
     quotient = (more.state.params - less.state.params).numpy() / 2e-5
@@ -80,7 +81,7 @@ def test_the_measured_difference_is_that_to_rows_of_weight_0(case):
     )
 
 
-@every_case
+@main_cases
 def test_no_bit_changes_outside_the_light_cone(case):
     run, other = (weighted(case, weight, rounds=2) for weight in (1, 4))
     source = worker(case)
@@ -93,7 +94,7 @@ def test_no_bit_changes_outside_the_light_cone(case):
     assert outside.any() or run.config.schedule is not None
 
 
-@every_case
+@main_cases
 def test_a_mode_is_served_as_listed_and_says_what_it_is(case):
     run, source = trained(case), worker(case)
     listed, found = supported_influence_modes(run.config), {}
@@ -127,7 +128,16 @@ def test_a_subclass_and_a_schedule_get_no_bound_from_the_record():
     assert influence(runs["trainer Own"], OWNER).mode == "leave_out"
 
 
-@pytest.mark.parametrize("case", [*TRAINERS, "mobility", "push-sum,arcs"])
+@pytest.mark.parametrize(
+    "case",
+    [
+        # For every change: rounds, events, and a network that changes.
+        pytest.param(
+            c, marks=() if c in ("d-sgd", "ad-psgd", "mobility") else pytest.mark.slow
+        )
+        for c in (*TRAINERS, "mobility", "push-sum,arcs")
+    ],
+)
 def test_the_page_speaks_of_one_hop_a_round_only_where_that_holds(case):
     run = trained(case)
     page = report_page(run)

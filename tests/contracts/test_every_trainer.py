@@ -15,7 +15,7 @@ from trainings import (
     ROUNDS,
     TRAINERS,
     every_case,
-    every_trainer,
+    main_cases,
     same_state,
     train,
     trained,
@@ -34,26 +34,32 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
-def killed(tmp_path_factory):
+def killed(tmp_path_factory, request):
+    """The folder of a killed run for each case that this session selected."""
+    cases = [
+        item.callspec.params["case"]
+        for item in request.session.items
+        if item.path == request.path and "killed" in item.fixturenames
+    ]
     root = tmp_path_factory.mktemp("killed")
     modules = sorted({type(config.trainer).__module__ for config in TRAINERS.values()})
     code = (  # a plugin's trainer has to be registered in that process too
         f"import runpy, sys; sys.path[:] = {sys.path!r}; import {', '.join(modules)}; "
         "runpy.run_module('trainings', run_name='__main__')"
     )
-    subprocess.run([sys.executable, "-c", code, root], check=True, timeout=900)
+    subprocess.run([sys.executable, "-c", code, root, *cases], check=True, timeout=900)
     return root
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-@every_case
+@main_cases
 def test_a_killed_run_resumes_to_the_same_bits(case, killed):
     whole, run = trained(case), resume(killed / case / "run", data=DATA)
     assert run.digest == whole.digest
     assert same_state(load_run(killed / case / "run", data=DATA).state, whole.state)
 
 
-@every_case
+@main_cases
 def test_a_replica_is_the_run_of_its_seed(case):
     run = trained(case)
     same, other = retrain_replicas_from_scratch(run, [RngTree(0), RngTree(1)]).params
@@ -98,8 +104,23 @@ def test_lost_messages_are_paid_for_and_logged_as_lost(case):
     assert any(m.arrived == -1 for m in sent)
 
 
-@every_trainer
-@pytest.mark.parametrize("fault", FAULTS)
+# For every change: each fault under d-sgd, which refuses none, and each trainer under
+# lost messages and under churn.
+@pytest.mark.parametrize(
+    ("case", "fault"),
+    [
+        pytest.param(
+            case,
+            fault,
+            id=f"{fault}-{case}",
+            marks=()
+            if case == "d-sgd" or fault in ("message-loss", "markov-churn")
+            else pytest.mark.slow,
+        )
+        for fault in FAULTS
+        for case in TRAINERS
+    ],
+)
 def test_a_fault_is_refused_or_met_alike_by_a_run_in_two_parts(case, fault):
     config = under(case, FAULTS[fault])
     if config is None:
@@ -143,6 +164,7 @@ KILLED = [
 ]
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.ray
 @pytest.mark.parametrize("case", KILLED)
 def test_a_killed_worker_changes_no_bit(case, session, monkeypatch):

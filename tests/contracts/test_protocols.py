@@ -53,6 +53,7 @@ def served(name, kind):
     return REQUESTS[kind]
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @every_protocol
 @every_kind
@@ -100,6 +101,7 @@ def test_a_protocol_draws_by_key_alone(name, run):
     assert list(first.messages) == list(second.messages)
 
 
+@pytest.mark.matrix
 @every_protocol
 @every_kind
 def test_costs_are_counted_and_not_negative(name, kind, run):
@@ -131,6 +133,7 @@ def test_a_claim_is_a_valid_certificate_of_this_request(name, kind, run):
         assert getattr(protocols.get(name), "claim", None) == certificate.status
 
 
+@pytest.mark.matrix
 @every_protocol
 @every_kind
 def test_messages_run_along_edges_only(name, kind, run):
@@ -141,6 +144,7 @@ def test_messages_run_along_edges_only(name, kind, run):
         assert message.nbytes > 0
 
 
+@pytest.mark.matrix
 @every_protocol
 @every_kind
 def test_an_outcome_goes_on_without_the_data(name, kind, run):

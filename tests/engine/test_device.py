@@ -66,6 +66,7 @@ def assert_trains_alike(monkeypatch, network, data, model, config):
     return gpu
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("training", TRAININGS)
 @pytest.mark.parametrize("kernel", ["stacked", "vmap"])
@@ -311,6 +312,7 @@ class After:
             raise Stop
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("training", ["momentum", "adam"])
 def test_a_run_on_a_gpu_goes_on_where_it_was_stopped(
@@ -351,6 +353,7 @@ def test_a_run_that_does_not_fit_the_gpu_is_refused_at_once(monkeypatch, data):
             )
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("training", ["epochs", "clipped", "tracking"])
 @pytest.mark.parametrize(
     "kernel", ["stacked", pytest.param("vmap", marks=pytest.mark.long)]

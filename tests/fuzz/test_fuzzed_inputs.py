@@ -1,4 +1,4 @@
-"""20,000 damaged inputs in every ordinary run, and all that ever broke something."""
+"""Thousands of damaged inputs in every run, and all that ever broke something."""
 
 import os
 import socket
@@ -15,7 +15,7 @@ from fuzz.targets import TARGETS, shares
 
 from dfl_unlearn.errors import InputFileError, StaleStateError
 
-INPUTS = 20_000
+FEWEST = 40  # inputs of a target, however small its share
 REGRESSIONS = Path(__file__).parent / "regressions"
 BROKEN = sorted(REGRESSIONS.glob("*/*.bin"))
 
@@ -37,9 +37,12 @@ def bench(tmp_path_factory):
 @pytest.mark.long
 @pytest.mark.fuzz
 @pytest.mark.parametrize("name", TARGETS)
-def test_a_damaged_input_gives_a_value_or_a_clear_error(name, bench):
+@pytest.mark.parametrize(
+    "inputs", [5_000, pytest.param(20_000, marks=pytest.mark.slow)]
+)
+def test_a_damaged_input_gives_a_value_or_a_clear_error(name, inputs, bench):
     place, one = bench(name)
-    count = shares(INPUTS, list(TARGETS))[name]
+    count = max(FEWEST, shares(inputs, list(TARGETS))[name])
     report = tried_many(
         TARGETS[name], one, place, seed=0, indices=range(count), memory=False
     )

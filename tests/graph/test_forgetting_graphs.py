@@ -93,6 +93,7 @@ def test_a_kept_inverse_gives_what_a_new_solution_gives(ridge):
     np.testing.assert_allclose(back.solution(), state.solution(), atol=1e-9)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("backbone", ["gcn", "gat"])
 def test_graph_editor_solves_the_last_layer_anew_and_claims_nothing(backbone):

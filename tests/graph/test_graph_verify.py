@@ -42,6 +42,7 @@ def verifier():
     return Verifier(references=3, anchors=5)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("request_", REQUESTS, ids=lambda r: r.kind)
 def test_on_a_small_graph_nobody_is_judged_wrongly(verifier, request_, tmp_path):

@@ -34,9 +34,18 @@ from dfl_unlearn.unlearning.certificates.retain_objective import (
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 QUICK = [bug for bug in BUGS if bug.detector != GUESS]  # that one trains 200 networks
+# Each takes three audits; evaluation/audits/test_audit.py plants the same faults.
+AUDITED = {"noise / 20", "noise reused in two releases", "one stream for two peers"}
 
 
-@pytest.mark.parametrize("bug", QUICK, ids=lambda bug: bug.name)
+@pytest.mark.parametrize(
+    "bug",
+    [
+        pytest.param(bug, marks=pytest.mark.slow if bug.name in AUDITED else ())
+        for bug in QUICK
+    ],
+    ids=lambda bug: bug.name,
+)
 def test_a_planted_bug_is_found(bug):
     assert not bug.fires(0)
     with bug.plant():

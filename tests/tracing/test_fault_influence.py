@@ -93,6 +93,7 @@ def finite_difference(run):
     return (moved(run, 1 + 1e-5) - moved(run, 1 - 1e-5)) / 2e-5
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("momentum", [0.0, 0.8])
 @pytest.mark.parametrize("form", ["atc", "cta"])

@@ -108,6 +108,7 @@ def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, fa
     )
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("restart", ["neighbours", "checkpoint"])
 @pytest.mark.parametrize("trainer", TRAINERS, ids=named)
@@ -175,6 +176,7 @@ def test_constants_come_to_agree_and_pairs_keep_their_mean(trainer):
     assert drift > 1e-3 if isinstance(trainer, AsyncGossip) else drift < 1e-14
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("trainer", [AsyncGossip(), *TRAINERS[1:]], ids=named)
 def test_the_squared_error_on_a_quadratic_falls_as_one_over_the_rounds(trainer):

@@ -84,6 +84,7 @@ def written_out(run, count, form, start):
     )
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["atc", "cta"])
 @pytest.mark.parametrize(
@@ -202,6 +203,7 @@ def test_what_a_plan_promises_of_the_mean_is_what_its_rounds_do(models, policy):
     assert run.config.faults.keeps_mean is (not marked)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("config", [FULL, BATCHES])
 @pytest.mark.parametrize(

@@ -70,6 +70,7 @@ def test_flipping_labels_is_honest_training_on_flipped_ones(name, data, model, t
     assert torch.equal(run.data.store.labels, true)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "name", ["d-sgd", "robust-gossip", "gradient-tracking", "push-sum"]
 )

@@ -225,6 +225,7 @@ def test_steps_are_those_of_the_loop(options, dtype, apart):
     assert torch.backends.mha.get_fastpath_enabled()
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("rate", [0.0, 0.1])
 def test_a_run_that_auto_began_goes_on_with_the_digest_of_a_named_one(
     tmp_path, monkeypatch, rate

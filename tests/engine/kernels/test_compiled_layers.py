@@ -108,6 +108,7 @@ def agree(model, data=None, *, dtype="float64", **fields):
     return ours
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize(
     ("dtype", "local"),

@@ -77,6 +77,7 @@ def stepped(function, kernel, **fields):
     return simulate("ring", blobs(SIZES), model, config).state.params
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("fields", [*FIELDS, {"trainer": GradientTracking()}])
 @pytest.mark.parametrize(
     "function",

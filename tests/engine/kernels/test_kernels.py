@@ -109,6 +109,7 @@ def agree(actual, expected):
     np.testing.assert_allclose(actual, expected, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("setting", SETTINGS)
 @pytest.mark.parametrize("kind", ["softmax", "binary", "squared", "mlp"])
@@ -125,6 +126,7 @@ def test_the_convolutional_kernel_is_descent_peer_by_peer(setting):
     agree(run.state.params, expected)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @needs_a_compiler
 @pytest.mark.parametrize("setting", SETTINGS)
@@ -134,6 +136,7 @@ def test_the_compiled_kernel_is_descent_peer_by_peer(kind, setting):
     agree(run.state.params, expected)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("setting", ["several-steps", "everything"])
 @pytest.mark.parametrize("kernel", ["loop", "vmap"])
@@ -192,6 +195,7 @@ REQUESTS = (
 )
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["atc", "cta"])
 @pytest.mark.parametrize("weighting", ["uniform", "size"])
@@ -236,6 +240,7 @@ def test_a_peer_without_rows_is_a_pure_average_of_its_neighbours(kernel):
     assert moved.tolist() == [True, False, True, True, True]
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("kernel", ["stacked", "vmap", COMPILED])
 @pytest.mark.parametrize("local", ["epochs", "everything"])

@@ -66,6 +66,7 @@ def in_parts(config, model, cut):
     return params, norms
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize(
     "cut", [[[0, 1, 2], [3, 4, 5, 6]], [[0, 3, 6], [1, 5], [2, 4]]]

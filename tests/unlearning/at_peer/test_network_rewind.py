@@ -111,6 +111,7 @@ def linear_run(form="atc", *, sizes=(20, 24, 18, 22), **changes):
 # --- the state -------------------------------------------------------------------
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["cta", "atc"])
 @pytest.mark.parametrize("rounds", [1, 10, 28, 30])

@@ -243,6 +243,7 @@ BANDS = [
 ]
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @networks
 def test_a_backdoor_returns_in_recovery_as_in_an_independent_simulation(network):

@@ -173,6 +173,7 @@ def same_data(one, other):
         assert torch.equal(ours.labels, theirs.labels)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("edit", ["deleted", "overwritten", "all deleted", "unchanged"])
 @pytest.mark.parametrize("forget", ["samples", "peer", "leave", "unassigned"])
 def test_the_run_goes_on_after_the_forgotten_rows_left_the_file(tmp_path, forget, edit):
