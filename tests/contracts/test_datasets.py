@@ -23,11 +23,14 @@ def fields(tmp_path_factory):
     return {"arrays": {"file": path}, "table": {"file": table, "label": "y"}}
 
 
+def marks(name):
+    if name == "cifar10":  # tests/data reads small files of its formats
+        return pytest.mark.data, pytest.mark.slow
+    return pytest.mark.data if name in FROM_FILES else ()
+
+
 def entries():
-    return [
-        pytest.param(name, marks=pytest.mark.data if name in FROM_FILES else ())
-        for name in datasets.names()
-    ]
+    return [pytest.param(name, marks=marks(name)) for name in datasets.names()]
 
 
 @pytest.fixture(scope="module")

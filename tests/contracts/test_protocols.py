@@ -53,7 +53,6 @@ def served(name, kind):
     return REQUESTS[kind]
 
 
-@pytest.mark.matrix
 @pytest.mark.long
 @every_protocol
 @every_kind
@@ -101,7 +100,6 @@ def test_a_protocol_draws_by_key_alone(name, run):
     assert list(first.messages) == list(second.messages)
 
 
-@pytest.mark.matrix
 @every_protocol
 @every_kind
 def test_costs_are_counted_and_not_negative(name, kind, run):
@@ -133,7 +131,6 @@ def test_a_claim_is_a_valid_certificate_of_this_request(name, kind, run):
         assert getattr(protocols.get(name), "claim", None) == certificate.status
 
 
-@pytest.mark.matrix
 @every_protocol
 @every_kind
 def test_messages_run_along_edges_only(name, kind, run):
@@ -144,7 +141,6 @@ def test_messages_run_along_edges_only(name, kind, run):
         assert message.nbytes > 0
 
 
-@pytest.mark.matrix
 @every_protocol
 @every_kind
 def test_an_outcome_goes_on_without_the_data(name, kind, run):

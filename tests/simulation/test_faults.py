@@ -88,7 +88,7 @@ def kills_while_writing(tmp_path, times, seed):
     return kept, torn
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_records_that_were_durable_survive_kills(tmp_path):
     kept, _ = kills_while_writing(tmp_path, times=3, seed=0)
     assert kept >= 3
