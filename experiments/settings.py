@@ -7,6 +7,7 @@ seconds; run by the test suite) and ``FULL`` (quoted in the README).
 import argparse
 import difflib
 import json
+import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -43,7 +44,8 @@ def choose(quick: S, full: S, doc: str | None, arguments: list[str] | None = Non
         arguments: Command-line arguments; None uses ``sys.argv``.
 
     Returns:
-        The preset with its overrides applied.
+        The preset with its overrides applied. It is also written to the JSON file
+        that ``DFL_UNLEARN_SETTINGS`` names, if set, for ``regenerate.py``.
     """
     parser = argparse.ArgumentParser(
         description=doc, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -55,7 +57,13 @@ def choose(quick: S, full: S, doc: str | None, arguments: list[str] | None = Non
     values = settings_to_dicts(base, REGISTRIES.values(), entries=vars)
     for text in args.overrides:
         override(values, *parse_override(text))
-    return parse_dataclass_strict(type(base), values, "settings", registries=REGISTRIES)
+    found = parse_dataclass_strict(
+        type(base), values, "settings", registries=REGISTRIES
+    )
+    if path := os.environ.get("DFL_UNLEARN_SETTINGS"):
+        used = settings_to_dicts(found, REGISTRIES.values(), entries=vars)
+        write_file(Path(path), json.dumps(used, default=repr).encode())
+    return found
 
 
 def check_names(known: Iterable[str], **named: str | tuple[str, ...]) -> None:
