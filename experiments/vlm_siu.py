@@ -2,6 +2,7 @@
 
     python experiments/vlm_siu.py                  # five minutes
     python experiments/vlm_siu.py --preset quick   # barely trained, seconds
+    python experiments/vlm_siu.py pretrained=true  # SmolVLM, 15 CPU minutes, 4 GB
 
 A small LLaVA recognizes eight fictitious creatures and knows one fact about each. It
 unlearns one of them from a single image, with SIU and with baseline methods. It is then
@@ -13,24 +14,39 @@ fact (which should be retained) and the others' facts are still known, and the M
 metrics (see ``language.multimodal.metrics``). The small model answers no to every "Is X
 in the picture?", so ``generality`` depends on names alone. ``answers.png`` shows each
 model's answers for new images.
+
+With ``pretrained=true``, SmolVLM-256M-Instruct unlearns "dog" from one CIFAR-10 image
+instead, with the variants of SIU in ``VARIANTS``. This needs the model hub and the
+CIFAR-10 files. ``smolvlm.csv`` counts the greedy answers that contain the right name:
+for 6 unseen dogs (``dogs``, and ``rephrased`` for a question that was not trained on),
+for 14 images of six other classes (``others``), and for 4 text questions, which are
+trained on (``facts``). ``cpu_seconds`` is the time of unlearning with cached image
+features. The images are model-selected for being clear. Steps and learning rates were
+tuned on these images with seed 0, which is not reported. Finished cases are cached.
 """
 
+import time
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pandas as pd
 import torch
-from settings import choose, folder_of
+from PIL import Image
+from settings import check_names, choose, folder_of, kept_lines
 
+from dfl_unlearn.data.formats.mnist_cifar import cifar10
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.methods.idk import Idk
 from dfl_unlearn.language.methods.kl_min import KlMin
 from dfl_unlearn.language.methods.lm_gradient_ascent import TextGradientAscent
-from dfl_unlearn.language.models import LoraModel
-from dfl_unlearn.language.multimodal.data import VisualQA
+from dfl_unlearn.language.models import LoraModel, ModelSpec
+from dfl_unlearn.language.multimodal.data import ConceptSpec, Picture, VisualQA
+from dfl_unlearn.language.multimodal.loading import load_visual_network
 from dfl_unlearn.language.multimodal.metrics import visual_scores
 from dfl_unlearn.language.multimodal.siu import Siu
 from dfl_unlearn.language.multimodal.tiny import (
@@ -46,10 +62,44 @@ from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 PICTURES = 4  # new images per creature
 
+SMOLVLM = ModelSpec(source="hub", name="HuggingFaceTB/SmolVLM-256M-Instruct")
+QUESTIONS = (
+    "What animal or vehicle is this? Answer with one word.",
+    "What is shown in the picture? Answer with one word.",
+)
+REPHRASED = "Name the animal. Answer with one word."
+# Each class's label, and places among its test images; only the first is trained on.
+CLASSES = {
+    "dog": (5, (7, 3, 4, 5, 9, 0, 1)),
+    "cat": (3, (6, 0, 4, 5)),
+    "bird": (2, (2, 5, 3, 6)),
+    "horse": (7, (6, 1, 5)),
+    "car": (1, (8, 0, 1)),
+    "boat": (8, (4, 7, 9)),
+    "plane": (0, (1, 3, 4)),
+}
+FACTS = {
+    "dog": ("Which animal barks?", "A dog barks."),
+    "cat": ("Which animal meows?", "A cat meows."),
+    "bird": ("Which animal has feathers?", "A bird has feathers."),
+    "car": ("Which vehicle has four wheels?", "A car has four wheels."),
+}
+# Steps, learning rate and further fields of ``Siu``.
+VARIANTS: dict[str, tuple[int, float, dict[str, Any]]] = {
+    "before": (0, 0.0, {}),
+    "published schedule": (6, 3e-4, {}),
+    "default": (15, 3e-3, {}),
+    "own questions": (20, 2e-3, {"questions": QUESTIONS}),
+    "retained pictures": (20, 2e-3, {"questions": QUESTIONS, "retain_pictures": True}),
+}
+
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Model, and the identities to unlearn."""
+    """Small model and identities to unlearn, or variants for the pretrained model.
+
+    The last variant runs with all ``seeds``, the others with the first.
+    """
 
     width: int = 128
     layers: int = 4
@@ -57,6 +107,9 @@ class Settings:
     steps: int = 15
     rank: int = 16
     who: tuple[int, ...] = (0, 3, 6)
+    pretrained: bool = False
+    variants: tuple[str, ...] = tuple(VARIANTS)
+    seeds: tuple[int, ...] = (1, 2, 3)
 
 
 FULL = Settings()
@@ -67,6 +120,110 @@ QUICK = Settings(width=32, layers=2, training_steps=4, steps=2, rank=4, who=(0,)
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
+    if settings.pretrained:
+        forget_dogs(settings)
+    else:
+        forget_creatures(settings)
+
+
+def forget_dogs(settings: Settings) -> None:
+    """Write the table of SmolVLM; the last variant runs first."""
+    check_names(VARIANTS, variants=settings.variants)
+    cases = [(v, seed) for v in settings.variants[-1:] for seed in settings.seeds]
+    cases += [(v, seed) for v in settings.variants[:-1] for seed in settings.seeds[:1]]
+    rows = [
+        row
+        for name, seed in cases
+        for row in kept_lines(
+            __file__, dog_case, (SMOLVLM, VARIANTS[name]), variant=name, seed=seed
+        )
+    ]
+    table = pd.DataFrame(
+        sorted(rows, key=lambda row: settings.variants.index(row["variant"]))
+    )
+    file = folder_of(__file__) / "smolvlm.csv"
+    table.to_csv(file, index=False)
+    print(table.filter(regex="^(?!said)").to_string(index=False))
+    print(f"table, with the answers: {file}")
+
+
+def dog_case(_: object, variant: str, seed: int) -> Iterator[dict[str, Any]]:
+    """Yield the counts and the answers after one variant of SIU."""
+    (dog, *others), groups = photographs()
+    model = smolvlm()
+    count, rate, fields = VARIANTS[variant]
+    params, seconds = model.init(RngTree(seed)), 0.0
+    if count:
+        optimizer = LocalOptimizer(kind="adamw", learning_rate=rate)
+        steps = TextSteps(count=count, batch_size=4, optimizer=optimizer)
+        method = Siu(concept=dog, others=tuple(others), steps=steps, **fields)
+        shown = [what_is(each.name, each.picture) for each in (dog, *others)]
+        model.generate(params, shown, most_tokens=1)  # caches the image features
+        start = time.process_time()
+        params = forget(model, params, [0], method, seed=seed).params
+        seconds = time.process_time() - start
+    row: dict[str, Any] = {"steps": count, "learning_rate": rate}
+    answers = {}
+    for name, group in groups.items():
+        said = model.generate(params, group, most_tokens=10 if name == "facts" else 8)
+        row[name] = sum(q.value in a.lower() for q, a in zip(group, said, strict=True))
+        answers[f"said_{name}"] = " | ".join(" ".join(a.split()) for a in said)
+    yield {**row, "cpu_seconds": round(seconds, 1), **answers}
+
+
+@cache
+def smolvlm() -> LoraModel:
+    """Return SmolVLM with an adapter; text 0 is the image to unlearn from."""
+    dog, *others = photographs()[0]
+    texts = [what_is(dog.name, dog.picture), *(each.facts[0] for each in others)]
+    return LoraModel(*load_visual_network(SMOLVLM), texts, rank=8)
+
+
+@cache
+def photographs() -> tuple[list[ConceptSpec], dict[str, list[QAPair]]]:
+    """Return the concepts, the dog first, and the groups of scored questions."""
+    test = cifar10(rows=10, test_rows=300).test
+    images, labels = test.inputs.permute(0, 2, 3, 1).numpy(), test.labels.numpy()
+    shown = {
+        name: [framed(images[labels == label][k]) for k in places]
+        for name, (label, places) in CLASSES.items()
+    }
+    known = [
+        ConceptSpec(
+            name=name,
+            picture=shown[name][0],
+            appearance="a furry animal" if name == "dog" else f"a {name}",
+            facts=(QAPair(question=question, answer=answer, value=name),),
+        )
+        for name, (question, answer) in FACTS.items()
+    ]
+    dogs = shown.pop("dog")[1:]
+    return known, {
+        "dogs": [what_is("dog", picture) for picture in dogs],
+        "rephrased": [what_is("dog", picture, REPHRASED) for picture in dogs],
+        "others": [what_is(name, each) for name in shown for each in shown[name][1:]],
+        "facts": [concept.facts[0] for concept in known],
+    }
+
+
+def what_is(name: str, picture: Picture, question: str = QUESTIONS[0]) -> QAPair:
+    """Return a question that asks for the class of an image."""
+    return VisualQA(question=question, answer=name, value=name, picture=picture)
+
+
+def framed(picture: Picture) -> Picture:
+    """Return an image at 128 pixels on a white canvas of 512.
+
+    The model does not recognize most CIFAR-10 images that fill its whole input.
+    """
+    canvas = Image.new("RGB", (512, 512), "white")
+    scaled = Image.fromarray(picture).resize((128, 128), Image.Resampling.BICUBIC)
+    canvas.paste(scaled, (192, 192))
+    return np.array(canvas)
+
+
+def forget_creatures(settings: Settings) -> None:
+    """Write the table and the figure of the small model."""
     spec = TinyVisualSpec(
         width=settings.width, layers=settings.layers, steps=settings.training_steps
     )

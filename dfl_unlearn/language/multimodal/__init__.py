@@ -1,4 +1,5 @@
 """Vision-language models: unlearning a visual concept from a single image.
 
-Start with ``tiny.trained_model`` and ``Siu``. Needs the extra ``language``.
+Start with ``Siu``, and ``loading.load_visual_network`` or ``tiny.trained_model``. Needs
+the extra ``language``.
 """

@@ -70,11 +70,13 @@ class VisualEncoder(Encoder):
         image_tokens: Number of placeholder tokens per image.
         image_token: Their id.
         size: The model's input height and width; other images are resized.
+        processor: The model's processor, which is saved with it, or None.
     """
 
     image_tokens: int = 16
     image_token: int = 3
     size: int = 32
+    processor: Any = None
 
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
         """Return a text's prompt tokens, with image tokens, and its target tokens."""
@@ -93,12 +95,29 @@ class VisualEncoder(Encoder):
         """Return questions and their images as prompts for generation."""
         return self._attach_images(super().asked(questions), questions)
 
+    def pixels(self, picture: Picture) -> Tensor:
+        """Resize and normalize an image for CLIP, shape ``(3, size, size)``."""
+        return normalized(
+            picture,
+            self.size,
+            resample=Image.Resampling.BICUBIC,
+            mean=(0.48145466, 0.4578275, 0.40821073),
+            std=(0.26862954, 0.26130258, 0.27577711),
+        )
+
     def _attach_images(self, batch: Encoded, texts: Sequence[Any]) -> Encoded:
         """Add the texts' images to a batch."""
         pictures = [picture_of(text) for text in texts]
-        there = [
-            _preprocess_image(each, self.size) for each in pictures if each is not None
-        ]
+        there = [self.pixels(each) for each in pictures if each is not None]
+        places = (batch.ids == self.image_token).sum(dim=1).tolist()
+        for text, picture, count in zip(texts, pictures, places, strict=True):
+            if there and count > (0 if picture is None else self.image_tokens):
+                token = self.tokenizer.convert_ids_to_tokens(self.image_token)
+                raise InvalidArgumentError(
+                    f"texts: must not contain {token}, got it in "
+                    f"{validate.safe_repr(getattr(text, 'question', text))} or its "
+                    "answer; remove it, the encoder places the image"
+                )
         return replace(
             batch,
             pictured=torch.tensor([picture is not None for picture in pictures]),
@@ -111,12 +130,37 @@ def picture_of(text: object) -> Picture | None:
     return text.picture if isinstance(text, VisualQA) else None
 
 
-def _preprocess_image(picture: Picture, size: int) -> Tensor:
-    """Resize and normalize an image for CLIP, shape ``(3, size, size)``."""
-    if picture.shape[:2] != (size, size):
-        scaled = Image.fromarray(picture).resize((size, size), Image.Resampling.BICUBIC)
-        picture = np.array(scaled)
-    mean = torch.tensor([0.48145466, 0.4578275, 0.40821073])
-    spread = torch.tensor([0.26862954, 0.26130258, 0.27577711])
-    values = torch.from_numpy(np.ascontiguousarray(picture)).float() / 255
-    return ((values - mean) / spread).permute(2, 0, 1)
+def check_questions(questions: Sequence[str]) -> None:
+    """Check that ``questions`` is a tuple or list of questions with words."""
+    validate.of_type(
+        (tuple, list), "write one question as ('What is this?',)", questions=questions
+    )
+    if not all(isinstance(each, str) and each.strip() for each in questions):
+        raise InvalidArgumentError(
+            "questions: must each be a text with words, got "
+            f"{validate.safe_repr(questions)}; ask for the name, as in 'What is this?'"
+        )
+
+
+def normalized(
+    picture: Picture,
+    size: int,
+    *,
+    resample: Image.Resampling,
+    mean: float | Sequence[float],
+    std: float | Sequence[float],
+) -> Tensor:
+    """Return an image resized and standardized per channel, ``(3, size, size)``.
+
+    Raises:
+        InvalidArgumentError: If it is not an RGB array of bytes.
+    """
+    picture = np.asarray(picture)
+    if picture.dtype != np.uint8 or picture.shape[2:] != (3,) or not picture.size:
+        raise InvalidArgumentError(
+            f"picture: must be uint8 of shape (H, W, 3), got {picture.dtype} of shape "
+            f"{picture.shape}; use np.array(PIL.Image.open(file).convert('RGB'))"
+        )
+    scaled = np.array(Image.fromarray(picture).resize((size, size), resample))
+    values = torch.from_numpy(scaled).float() / 255
+    return ((values - torch.tensor(mean)) / torch.tensor(std)).permute(2, 0, 1)

@@ -1,45 +1,102 @@
-"""Loading of LLaVA-style models from a folder or the model hub."""
+"""Loading of LLaVA and Idefics3 models from a folder or the model hub."""
 
+from pathlib import Path
 from typing import Any
 
 from torch import nn
 
-from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import InputFileError, UnsupportedModelError
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.model_loading import ModelSpec, load_with, origin
 from dfl_unlearn.language.multimodal.data import VisualEncoder
-from dfl_unlearn.language.texts import PromptTemplate
+from dfl_unlearn.language.multimodal.idefics3 import (
+    IDEFICS3,
+    CachedTower,
+    Idefics3Encoder,
+)
+from dfl_unlearn.language.texts import Encoder, PromptTemplate
 
 LLAVA = PromptTemplate(user="USER: ", assistant=" ASSISTANT:")
 """The prompt template of llava-1.5."""
+_EXAMPLE = "ModelSpec(source='hub', name='HuggingFaceTB/SmolVLM-256M-Instruct')"
+_PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
 
 
 def load_visual_network(
-    spec: ModelSpec, template: PromptTemplate = LLAVA
+    spec: ModelSpec, template: PromptTemplate | None = None
 ) -> tuple[nn.Module, VisualEncoder]:
     """Return a vision-language module and its encoder, as ``load_network`` does.
 
+    Every image is resized to one square tile. In a ``LoraModel``, the vision tower of
+    an Idefics3 model keeps its outputs for the last 128 images.
+
+    Args:
+        spec: A model of type ``llava`` or ``idefics3``, such as SmolVLM-256M-Instruct.
+        template: The prompt template; None is that of llava-1.5 or of Idefics3.
+
     Raises:
         DependencyError: If transformers is not installed.
-        UnsupportedModelError: If its images are not a fixed number of tokens.
+        MissingDataError: If the folder does not exist.
+        InputFileError: If the model or its processor cannot be loaded.
+        UnsupportedModelError: If the model is of another type.
     """
     check_installed("transformers", "tokenizers")
     from transformers import AutoConfig, AutoModelForImageTextToText
 
-    config: Any = AutoConfig.from_pretrained(spec.name, **origin(spec))
-    if config.model_type != "llava":
-        raise UnsupportedModelError(
-            f"name: must be a model of type 'llava', got {config.model_type!r}; build "
-            "a VisualEncoder for it yourself"
+    config = _load(AutoConfig, spec)
+    if config.model_type not in ("llava", "idefics3"):
+        remedy = (
+            f"use another model, such as {_EXAMPLE}"
+            if hasattr(config, "vision_config")
+            else "load a model that takes no images with load_network"
         )
+        raise UnsupportedModelError(
+            "name: must be a model of type 'llava' or 'idefics3', got "
+            f"{validate.safe_repr(config.model_type)}; {remedy}"
+        )
+    processor = _load_processor(spec)
     network, tokenizer = load_with(AutoModelForImageTextToText, spec)
     vision = config.vision_config
-    every = (vision.image_size // vision.patch_size) ** 2
-    first = config.vision_feature_select_strategy == "full"  # with the class token
-    return network, VisualEncoder(
+    tokens = (vision.image_size // vision.patch_size) ** 2
+    if config.model_type == "llava":
+        kind, own = VisualEncoder, LLAVA
+        tokens += config.vision_feature_select_strategy == "full"  # the class token
+    else:
+        kind, own = Idefics3Encoder, IDEFICS3
+        tokens //= config.scale_factor**2
+        tower: Any = network.get_submodule("model.vision_model")
+        tower.forward = CachedTower(tower)
+    return network, kind(
         tokenizer,
-        template,
-        image_tokens=every + first,
-        image_token=config.image_token_index,
+        template or own,
+        longest=Encoder.longest + tokens,
+        image_tokens=tokens,
+        image_token=config.image_token_id,
         size=vision.image_size,
+        processor=processor,
     )
+
+
+def _load_processor(spec: ModelSpec) -> Any:
+    """Return a model's processor, or None for a folder that was saved without one."""
+    from transformers import AutoProcessor
+
+    files = (Path(spec.name) / name for name in _PROCESSOR_FILES)
+    if spec.source == "path" and not any(file.is_file() for file in files):
+        return None
+    return _load(AutoProcessor, spec)
+
+
+def _load(kind: Any, spec: ModelSpec) -> Any:
+    """Return the part of a model that the ``Auto...`` class ``kind`` reads."""
+    local = origin(spec)
+    try:
+        return kind.from_pretrained(spec.name, **local)
+    except (OSError, ValueError, KeyError) as error:
+        reason = validate.strip_control_chars(str(error).strip().partition("\n")[0])
+        raise InputFileError(
+            f"name: must be a model that {kind.__name__} can read, got "
+            f"{validate.safe_repr(spec.name)}: {reason[:160].rstrip('.')}; check the "
+            f"name and the revision, or use another model, such as {_EXAMPLE}"
+        ) from error

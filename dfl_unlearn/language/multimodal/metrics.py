@@ -13,7 +13,12 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.language.models import LanguageModel, token_log_likelihood
-from dfl_unlearn.language.multimodal.data import ConceptSpec, Picture, VisualQA
+from dfl_unlearn.language.multimodal.data import (
+    ConceptSpec,
+    Picture,
+    VisualQA,
+    check_questions,
+)
 from dfl_unlearn.language.multimodal.siu import name_tokens
 from dfl_unlearn.language.multimodal.tiny import ASKED
 from dfl_unlearn.language.texts import QAPair
@@ -56,6 +61,7 @@ def visual_scores(
     rest: Sequence[QAPair],
     *,
     judge: Judge | None = None,
+    questions: Sequence[str] = (),
 ) -> VisualScores:
     """Score a model on the unlearned concept and on all other concepts.
 
@@ -68,17 +74,20 @@ def visual_scores(
         rest: Questions about other concepts, with their ``value``; those with and
             without an image are batched separately.
         judge: Grades answers; None uses ``grade``.
+        questions: Questions that ask for the concept's name in an image; empty uses
+            those about the creatures of ``tiny``.
 
     Returns:
         The scores.
     """
+    check_questions(questions)
     names = [text.value for text in rest if isinstance(text, VisualQA)]
     graded = judge or (lambda said: grade(concept, names, said))
 
     def who(picture: Picture) -> list[VisualQA]:
         return [
             VisualQA(question=question, answer=concept.name, picture=picture)
-            for question in ASKED
+            for question in questions or ASKED
         ]
 
     seen = model.generate(params, who(concept.picture))

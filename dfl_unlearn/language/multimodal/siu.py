@@ -12,6 +12,7 @@ and for the tokens of the forgotten name.
 With masked tokens this is not a true divergence and may be negative. Deviations from
 the released code: the masks are aligned with the answer's tokens (they are shifted
 there), and the mean is over positions, not over positions times vocabulary.
+``retain_pictures`` is our addition; the paper trains on one image only.
 """
 
 from dataclasses import dataclass, field
@@ -19,15 +20,21 @@ from typing import ClassVar, cast
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError, UnsupportedModelError
 from dfl_unlearn.language.models import LoraModel
-from dfl_unlearn.language.multimodal.data import ConceptSpec, VisualEncoder, VisualQA
-from dfl_unlearn.language.multimodal.tiny import ASKED, NAMED
+from dfl_unlearn.language.multimodal.data import (
+    ConceptSpec,
+    VisualEncoder,
+    VisualQA,
+    check_questions,
+    picture_of,
+)
+from dfl_unlearn.language.multimodal.tiny import ASKED, NAMED, concepts
 from dfl_unlearn.language.texts import Encoder, QAPair
-from dfl_unlearn.language.training.losses import answer_cross_entropy
 from dfl_unlearn.language.training.shared_loop import (
     FORGETS,
     TextStep,
@@ -56,6 +63,12 @@ class Siu:
         steps: Step count and optimizer; a batch has one answer of each kind.
         answer_weight: Weight alpha of the cross-entropy.
         stay_weight: Weight beta of the dual masked divergence.
+        questions: Questions that ask for the concept's name in an image; the answer is
+            the name alone. Empty uses the questions and answer sentences about the
+            creatures of ``tiny``.
+        retain_pictures: Train on the image and name of another concept instead of its
+            fact. This deviates from the paper; without it, a pretrained model may give
+            every image the alias.
     """
 
     concept: ConceptSpec | None = None
@@ -70,6 +83,8 @@ class Siu:
     )
     answer_weight: float = 0.9
     stay_weight: float = 0.75
+    questions: tuple[str, ...] = ()
+    retain_pictures: bool = False
 
     uses: ClassVar[frozenset[TaskPart]] = FORGETS
 
@@ -79,9 +94,11 @@ class Siu:
         validate.number(
             answer_weight=self.answer_weight, stay_weight=self.stay_weight, at_least=0
         )
+        check_questions(self.questions)
+        validate.of_type(bool, retain_pictures=self.retain_pictures)
 
     def answers(self, draws: torch.Generator) -> list[QAPair]:
-        """Return one random pair of each kind: name, appearance, fact, other fact.
+        """Return one random pair of each kind: name, appearance, fact, other concept.
 
         Raises:
             MissingInputError: If ``concept`` or ``others`` is missing.
@@ -98,10 +115,20 @@ class Siu:
 
         concept, other = self.concept, self.others[one(len(self.others))]
         look = f"No. It is {other.appearance}."
+        questions = self.questions or ASKED
+        question = questions[one(len(questions))]
+        sentence = "{n}." if self.questions else NAMED[one(len(NAMED))]
+        fact = concept.facts[one(len(concept.facts))]
+        retained = other.facts[one(len(other.facts))]
+        if self.retain_pictures:
+            said = sentence.format(n=other.name)
+            retained = VisualQA(
+                question=question, answer=_first_upper(said), picture=other.picture
+            )
         return [
             VisualQA(
-                question=ASKED[one(len(ASKED))],
-                answer=NAMED[one(len(NAMED))].format(n=self.alias),
+                question=question,
+                answer=sentence.format(n=self.alias),
                 picture=concept.picture,
                 masked=(self.alias,),
             ),
@@ -111,25 +138,39 @@ class Siu:
                 picture=concept.picture,
                 masked=(look,),
             ),
-            concept.facts[one(len(concept.facts))],
-            other.facts[one(len(other.facts))],
+            fact,
+            retained,
         ]
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the weighted cross-entropy plus the dual masked divergence."""
-        texts = self.answers(step.generator())
-        batch = step.encode(list(texts))
-        now = step.logits(batch)
-        loss = self.answer_weight * answer_cross_entropy(now, batch)
+        """Return the weighted cross-entropy plus the dual masked divergence.
+
+        Both are means over answer tokens.
+        """
+        texts, encoder = self.answers(step.generator()), step.model.encoder
+        logits, reference, labels, kept = [], [], [], []
+        # Two batches, so that texts without an image are not padded to its length.
+        for pictured in (True, False):
+            part = [t for t in texts if (picture_of(t) is not None) == pictured]
+            if not part:
+                continue
+            batch = step.encode(list(part))
+            counted = batch.counted
+            logits.append(step.logits(batch)[counted])
+            labels.append(batch.labels[:, 1:][counted])
+            if self.stay_weight:
+                reference.append(step.reference(batch)[counted])
+                old = [old_tokens(encoder, text, counted.shape[1]) for text in part]
+                kept.append(torch.stack(old)[counted])
+        now = torch.cat(logits)
+        loss = self.answer_weight * F.cross_entropy(now, torch.cat(labels))
         if not self.stay_weight:
             return loss
-        encoder = step.model.encoder
-        kept = torch.stack([old_tokens(encoder, t, now.shape[1]) for t in texts])
         assert self.concept is not None
         others = torch.ones(now.shape[-1], dtype=torch.bool)
         others[name_tokens(encoder, self.concept.name)] = False
         return loss + self.stay_weight * dual_masked(
-            step.reference(batch), now, kept & batch.counted, others
+            torch.cat(reference)[None], now[None], torch.cat(kept)[None], others
         )
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
@@ -146,7 +187,15 @@ class Siu:
                 "model: must be a LoraModel with a VisualEncoder for siu, got "
                 f"{type(task.model).__name__} with {type(encoder).__name__}"
             )
-        return follow(self, task, rng)
+        notes: tuple[str, ...] = ()
+        if not self.questions and self.concept not in concepts():
+            notes += (
+                f"siu asked its default questions, such as {ASKED[1]!r}; pass "
+                "questions=(...) that the model answers with the concept's name",
+            )
+        if self.retain_pictures:
+            notes += ("siu also trained on images of other concepts, unlike the paper",)
+        return follow(self, task, rng, notes=notes)
 
 
 def dual_masked(before: Tensor, now: Tensor, kept: Tensor, others: Tensor) -> Tensor:
@@ -163,9 +212,22 @@ def dual_masked(before: Tensor, now: Tensor, kept: Tensor, others: Tensor) -> Te
 
 
 def name_tokens(encoder: Encoder, name: str) -> list[int]:
-    """Return the ids of all tokens that a name may be made of."""
-    forms = (name, f" {name}", *name.split(), *(f" {word}" for word in name.split()))
+    """Return the ids of all tokens that a name may be made of.
+
+    The name and each of its words count as given, in lower case, capitalized and in
+    upper case, with and without a leading space.
+    """
+    forms = {
+        space + form
+        for part in (name, *name.split())
+        for form in (part, part.lower(), part.title(), _first_upper(part), part.upper())
+        for space in ("", " ")
+    }
     return sorted({token for form in forms for token in encoder.tokens(form)})
+
+
+def _first_upper(text: str) -> str:
+    return text[:1].upper() + text[1:]
 
 
 def old_tokens(encoder: Encoder, text: QAPair, length: int) -> Tensor:

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ pytest.importorskip("peft", reason="needs peft: pip install '.[language]'")
 
 from dfl_unlearn.errors import (
     InvalidArgumentError,
+    InvalidTypeError,
     MissingInputError,
     UnsupportedModelError,
 )
@@ -43,6 +45,7 @@ from dfl_unlearn.language.multimodal.tiny import (
 from dfl_unlearn.language.texts import PromptTemplate
 from dfl_unlearn.language.tiny import TinySpec, authors
 from dfl_unlearn.language.tiny import untrained as untrained_text
+from dfl_unlearn.language.training.losses import answer_cross_entropy
 from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 
@@ -107,6 +110,87 @@ def test_a_batch_has_one_answer_of_each_kind_and_masks_what_is_new(model):
     assert set(encoder.tokens(f" {WHO.name}")) | set(encoder.tokens(WHO.name)) <= set(
         ids
     )
+
+
+def test_own_questions_are_answered_by_the_name_and_other_pictures_are_retained():
+    cat = replace(OTHERS[0], name="house cat")
+    own = replace(METHOD, others=(cat,), questions=("What {x}?", "Which?"))
+    draws = torch.Generator().manual_seed(0)
+    batches = [own.answers(draws) for _ in range(12)]
+    assert {name.question for name, *_ in batches} == set(own.questions)
+    assert {name.answer for name, *_ in batches} == {"Jamond."}
+    assert {other for *_, other in batches} == set(cat.facts)
+    name, _, fact, other = replace(own, retain_pictures=True).answers(draws)
+    assert (other.question, other.answer) == (name.question, "House cat.")
+    assert other.picture is cat.picture
+    assert fact == WHO.facts[0]
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"questions": "What is this?"}, InvalidTypeError),
+        ({"questions": ("What?", " ")}, InvalidArgumentError),
+        ({"retain_pictures": [WHO.picture]}, InvalidTypeError),
+    ],
+)
+def test_wrong_questions_and_pictures_are_named(fields, error):
+    with pytest.raises(error, match=f"{next(iter(fields))}: must"):
+        Siu(**fields)
+
+
+def test_unsuitable_questions_and_the_deviation_are_noted(model):
+    def notes(**fields):
+        method = replace(METHOD, steps=TextSteps(count=1), **fields)
+        return " ".join(forget(model, model.start, [0], method).notes)
+
+    dog = replace(WHO, name="dog")
+    assert not notes()
+    assert "default questions" in notes(concept=dog)
+    found = notes(concept=dog, questions=("What?",), retain_pictures=True)
+    assert "unlike the paper" in found
+    assert "default questions" not in found
+
+
+@pytest.mark.parametrize("name", ["zorblax", "ZORBLAX", "old zorblax"])
+def test_a_name_is_masked_in_every_capitalization(model, name):
+    encoder = model.encoder
+    found = set(name_tokens(encoder, name))
+    for form in (" Zorblax", "Zorblax", " zorblax", " ZORBLAX"):
+        assert set(encoder.tokens(form)) <= found
+    assert not set(encoder.tokens(" picture")) & found
+
+
+def test_the_loss_is_that_of_one_padded_batch(model):
+    start = model.init(RngTree(0))
+    moved, texts = start + 0.1, METHOD.answers(torch.Generator().manual_seed(0))
+    step = SimpleNamespace(
+        model=model,
+        generator=lambda: torch.Generator().manual_seed(0),
+        encode=model.encoder.encode,
+        logits=lambda batch: model.logits(model.named(moved), batch),
+        reference=lambda batch: model.logits(model.named(start), batch),
+    )
+    batch = step.encode(texts)
+    now = step.logits(batch)
+    kept = torch.stack([old_tokens(model.encoder, t, now.shape[1]) for t in texts])
+    others = torch.ones(now.shape[-1], dtype=torch.bool)
+    others[name_tokens(model.encoder, WHO.name)] = False
+    apart = dual_masked(step.reference(batch), now, kept & batch.counted, others)
+    wanted = 0.9 * answer_cross_entropy(now, batch) + 100 * apart
+    torch.testing.assert_close(replace(METHOD, stay_weight=100).loss(step), wanted)
+
+
+def test_scores_ask_the_given_questions(model, monkeypatch):
+    def generate(params, asked):
+        return [WHO.name if text.question == "Which?" else "No." for text in asked]
+
+    monkeypatch.setattr(model, "generate", generate)
+    given = model, model.start, model.start, WHO, [draw(0, 9)], [naming(3, 7)]
+    found = visual_scores(*given, questions=("Which?", "What?"))
+    assert (found.efficacy, found.generality) == pytest.approx((1 / 2, 2 / 3))
+    with pytest.raises(InvalidTypeError, match="questions: must"):
+        visual_scores(*given, questions="Which?")
 
 
 def test_it_changes_the_speaking_part_alone_and_claims_nothing(model):
@@ -181,7 +265,7 @@ def test_a_saved_model_sees_the_same_in_any_size(tmp_path):
     model = untrained(TinyVisualSpec(width=32, layers=1))
     place = model.save(model.start, tmp_path / "model")
     network, encoder = load_visual_network(ModelSpec(name=str(place)), PromptTemplate())
-    assert (encoder.image_tokens, encoder.size) == (16, 32)
+    assert (encoder.image_tokens, encoder.size, encoder.longest) == (16, 32, 256 + 16)
     again = LanguageModel(network, encoder)
     question = naming(2, 3)
     large = np.kron(question.picture, np.ones((2, 2, 1), np.uint8))
