@@ -23,6 +23,7 @@ for 14 images of six other classes (``others``), and for 4 text questions, which
 trained on (``facts``). ``cpu_seconds`` is the time of unlearning with cached image
 features. The images are model-selected for being clear. Steps and learning rates were
 tuned on these images with seed 0, which is not reported. Finished cases are cached.
+The committed table is from a JPEG copy of CIFAR-10; other copies may shift the counts.
 """
 
 import time
@@ -68,15 +69,20 @@ QUESTIONS = (
     "What is shown in the picture? Answer with one word.",
 )
 REPHRASED = "Name the animal. Answer with one word."
-# Each class's label, and places among its test images; only the first is trained on.
+# Each class's label and the ``average_hash`` of its test images, because copies of
+# CIFAR-10 differ in order. SIU is given the first image of the classes in ``FACTS``.
 CLASSES = {
-    "dog": (5, (7, 3, 4, 5, 9, 0, 1)),
-    "cat": (3, (6, 0, 4, 5)),
-    "bird": (2, (2, 5, 3, 6)),
-    "horse": (7, (6, 1, 5)),
-    "car": (1, (8, 0, 1)),
-    "boat": (8, (4, 7, 9)),
-    "plane": (0, (1, 3, 4)),
+    "dog": (
+        5,
+        "3f576f0f47070941 387c74e6fcf07820 181cfefe060e0f0f 001e1e1e7e1f1f0f "
+        "413c3e3cfc787819 bf0703010182ffff 6160202013dbffff",
+    ),
+    "cat": (3, "00300f878787dffb fff3c3c183838780 323213c1f0f0f47f 7f63e1e1e0f0c183"),
+    "bird": (2, "0020303e3f1e3fff 0e03e1fa7f7f6020 ffffc7c300476040 603070fefffc3c00"),
+    "horse": (7, "fd3f8f8383170303 fffdfd0808d20511"),
+    "car": (1, "bfffe787f3010000 ffff8f030000c07f f1c1f8000187ff3f"),
+    "boat": (8, "ff7f1f7c3c001c00 fffffdfd02010000"),
+    "plane": (0, "ffffff11007d0000 fffdfdf901c20000"),
 }
 FACTS = {
     "dog": ("Which animal barks?", "A dog barks."),
@@ -182,28 +188,43 @@ def smolvlm() -> LoraModel:
 @cache
 def photographs() -> tuple[list[ConceptSpec], dict[str, list[QAPair]]]:
     """Return the concepts, the dog first, and the groups of scored questions."""
-    test = cifar10(rows=10, test_rows=300).test
+    test = cifar10(rows=10).test
     images, labels = test.inputs.permute(0, 2, 3, 1).numpy(), test.labels.numpy()
     shown = {
-        name: [framed(images[labels == label][k]) for k in places]
-        for name, (label, places) in CLASSES.items()
+        name: [framed(each) for each in nearest(images[labels == label], hashes)]
+        for name, (label, hashes) in CLASSES.items()
     }
     known = [
         ConceptSpec(
             name=name,
-            picture=shown[name][0],
+            picture=shown[name].pop(0),
             appearance="a furry animal" if name == "dog" else f"a {name}",
             facts=(QAPair(question=question, answer=answer, value=name),),
         )
         for name, (question, answer) in FACTS.items()
     ]
-    dogs = shown.pop("dog")[1:]
+    dogs = shown.pop("dog")
     return known, {
         "dogs": [what_is("dog", picture) for picture in dogs],
         "rephrased": [what_is("dog", picture, REPHRASED) for picture in dogs],
-        "others": [what_is(name, each) for name in shown for each in shown[name][1:]],
+        "others": [what_is(name, each) for name in shown for each in shown[name]],
         "facts": [concept.facts[0] for concept in known],
     }
+
+
+def nearest(images: np.ndarray, hashes: str) -> list[Picture]:
+    """Return the image with the nearest hash for each hexadecimal hash."""
+    known = [average_hash(image) for image in images]
+    return [
+        images[np.argmin([(int(wanted, 16) ^ each).bit_count() for each in known])]
+        for wanted in hashes.split()
+    ]
+
+
+def average_hash(picture: Picture) -> int:
+    """Return 64 bits: whether each 4 x 4 block is brighter than the median one."""
+    blocks = picture.reshape(8, 4, 8, 12).mean(axis=(1, 3))
+    return int.from_bytes(np.packbits(blocks > np.median(blocks)).tobytes(), "big")
 
 
 def what_is(name: str, picture: Picture, question: str = QUESTIONS[0]) -> QAPair:
