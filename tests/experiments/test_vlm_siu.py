@@ -1,0 +1,55 @@
+"""SIU on SmolVLM: the committed table, and a new run of the variant that works."""
+
+import importlib
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from dfl_unlearn.errors import InputFileError, MissingDataError
+
+EXPERIMENTS = Path(__file__).parents[2] / "experiments"
+
+
+@pytest.fixture
+def script(monkeypatch):
+    monkeypatch.syspath_prepend(str(EXPERIMENTS))
+    return importlib.import_module("vlm_siu")
+
+
+def check_targets(table):
+    """At most 1 of 6 dogs is named in each wording, and at least 9 of 14 others."""
+    rows = table[table.variant == "retained pictures"]
+    assert rows.seed.tolist() == [1, 2, 3]
+    assert (rows[["dogs", "rephrased"]] <= 1).all(axis=None)
+    assert (rows.others >= 9).all()
+
+
+def test_an_image_is_found_in_a_noisy_copy_with_another_order(script):
+    draws = np.random.default_rng(0)
+    images = draws.integers(240, size=(20, 32, 32, 3), dtype=np.uint8)
+    hashes = " ".join(f"{script.average_hash(images[k]):016x}" for k in (7, 2))
+    copy = (images + draws.integers(16, size=images.shape, dtype=np.uint8))[::-1]
+    assert np.array_equal(script.nearest(copy, hashes), copy[[12, 17]])
+
+
+@pytest.mark.slow
+@pytest.mark.data
+def test_retained_pictures_make_siu_selective_on_smolvlm(script, tmp_path, monkeypatch):
+    for library in ("transformers", "peft"):
+        pytest.importorskip(library, reason="needs pip install '.[language]'")
+    try:
+        script.smolvlm()
+    except (MissingDataError, InputFileError) as error:
+        pytest.skip(f"needs CIFAR-10 and the downloaded model: {error}")
+    monkeypatch.chdir(tmp_path)
+    try:
+        script.main(["pretrained=true", 'variants=["before", "retained pictures"]'])
+    finally:
+        script.smolvlm.cache_clear()
+    table = pd.read_csv(tmp_path / "runs" / "vlm_siu" / "smolvlm.csv")
+    assert (
+        table.loc[0, ["dogs", "rephrased"]].min() >= 3
+    )  # there is something to forget
+    check_targets(table)
