@@ -763,6 +763,21 @@ class FlatModel:
             else {"gradient_bound": clipped_gradient_bound(clip_norm)}
         )
 
+    def weakly_convex_constants(self, radius: float) -> Mapping[str, Assumption]:
+        """Return the proven constants of a nonconvex loss; most models have none.
+
+        They are separate from ``constants``, whose users rely on convexity.
+
+        Args:
+            radius: R > 0, bound on ``||x||`` over all samples.
+
+        Returns:
+            Nothing, or ``gradient_bound`` (G, data term), ``smoothness`` (L, including
+            l2) and ``weak_convexity`` (rho). For all parameters and without clipping,
+            every sample's Hessian lies between -rho and L.
+        """
+        return {}
+
     def _constants_over_labels(
         self, radius: float, clip_norm: float | None
     ) -> Mapping[str, Assumption]:

@@ -47,7 +47,12 @@ class _ModelRegistry(Registry[FlatModel]):
 
 
 models: Registry[FlatModel] = _ModelRegistry(
-    "models", packages=("dfl_unlearn.models.resnet", "dfl_unlearn.models.ridge")
+    "models",
+    packages=(
+        "dfl_unlearn.models.huber_network",
+        "dfl_unlearn.models.resnet",
+        "dfl_unlearn.models.ridge",
+    ),
 )
 
 

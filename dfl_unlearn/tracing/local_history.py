@@ -77,6 +77,7 @@ def peer_training_history(
         smoothness=constants.get("smoothness"),
         gradient_bound=constants.get("gradient_bound"),
         strong_convexity=constants.get("strong_convexity"),
+        weak_convexity=constants.get("weak_convexity"),
         gossip=run.topology.n > 1,
         private=run.config.private is not None,
         batch_rows=batch_rows,
@@ -94,11 +95,11 @@ def known_objective_constants(
     ``gone`` is a mask ``(R,)`` of the forget set. No constant is derived from these
     samples, but they are checked against the constants of the others. If all of the
     peer's samples are forgotten, those of the other peers are used. The keys are
-    ``smoothness`` (including l2 and weight decay), ``gradient_bound`` (data term) and,
-    for a convex objective, ``strong_convexity``.
+    ``smoothness`` (including l2 and weight decay), ``gradient_bound`` (data term) and
+    either ``strong_convexity`` or ``weak_convexity``, as far as they are known.
     """
     model, clip_norm = run.model, run.config.clip_norm
-    if not model.convex:
+    if not model.convex and not model.weakly_convex_constants(1.0):
         return dict(model.constants(1.0, clip_norm))
     bias = any(name.endswith("bias") for name in model.segments)
     gone = gone | ~run.data.keep if gone is not None and run.keyed else None
@@ -115,18 +116,22 @@ def known_objective_constants(
         return {}
     known = dict(model.constants(radius, clip_norm))
     decay = run.config.local.weight_decay
-    smoothness = dict(model.constants(radius))["smoothness"]
+    unclipped = model.weakly_convex_constants(radius) or model.constants(radius)
+    if not model.convex and (
+        clip_norm is None or clip_norm >= float(unclipped["gradient_bound"].value)
+    ):  # clipping that takes effect leaves no symmetric Hessian, and so no rho
+        known = dict(unclipped)
+    smoothness = unclipped["smoothness"]
     found = {
         "smoothness": replace(smoothness, value=float(smoothness.value) + decay),
     }
-    if "gradient_bound" in known:
-        found["gradient_bound"] = known["gradient_bound"]
+    found |= {k: known[k] for k in ("gradient_bound", "weak_convexity") if k in known}
     if not public:
         found = {
             name: _mark_assumed_if_from_data(constant, kept=longest <= radius)
             for name, constant in found.items()
         }
-    if "smoothness" in known:  # the steps follow the gradient of a convex loss
+    if model.convex and "smoothness" in known:  # the steps follow a convex loss
         found["strong_convexity"] = Assumption(
             name="strong convexity (lambda)",
             value=model.l2 + decay,

@@ -9,8 +9,9 @@ on the retain set is c-Lipschitz, the distance to the retrained model is at most
 
 where c is :math:`1 + \eta L` in general, 1 for a convex loss with
 :math:`\eta \le 2/L`, and :math:`\max(|1-\eta\mu|, |1-\eta L|)` for a mu-strongly convex
-one with :math:`\eta < 2/L` (``docs/derivations.md`` D19). An initial error e adds
-:math:`c^K e`.
+one with :math:`\eta < 2/L` (``docs/derivations.md`` D19). If Hessians lie between
+:math:`-\rho` and L and :math:`\eta (L - \rho) \le 2`, the loss is *weakly convex* and c
+is :math:`1 + \eta\rho` (D30). An initial error e adds :math:`c^K e`.
 
 The *published* bound (theorem 3.1; its h(K) is in the authors' code) uses a
 different decomposition and is never smaller:
@@ -26,6 +27,7 @@ K, T        rewind_steps, steps  steps redone, steps of training
 eta         learning_rate        step size
 L, mu       smoothness,          curvature of the mean loss of retained
             strong_convexity     samples, upper and lower bound
+rho         weak_convexity       bound on its negative curvature
 G           gradient_bound       bound on per-sample gradient norms
 m, n        forget, samples      sizes of forget set and training set
 ==========  ===================  ======================================
@@ -44,11 +46,12 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.errors import InvalidPrivacyParameterError, SensitivityUnprovenError
 
-Regime = Literal["nonconvex", "convex", "strongly_convex"]
+Regime = Literal["nonconvex", "convex", "strongly_convex", "weakly_convex"]
 TrajectoryBound = Literal["tight", "published"]
 
 _ULP = 16 * float(np.finfo(np.float64).eps)
 _TINY = math.ulp(0.0)
+_STEP_TOLERANCE = 1e-4  # public input norms carry a rounding tolerance; c covers it
 
 
 def trajectory_sensitivity(
@@ -62,6 +65,7 @@ def trajectory_sensitivity(
     samples: int,
     regime: Regime = "nonconvex",
     strong_convexity: float = 0.0,
+    weak_convexity: float | None = None,
     bound: TrajectoryBound = "tight",
     start_error: float = 0.0,
 ) -> float:
@@ -77,6 +81,7 @@ def trajectory_sensitivity(
         samples: n >= 1, the size of the original training set.
         regime: The convexity assumed of the loss.
         strong_convexity: mu > 0 with ``strongly_convex``.
+        weak_convexity: rho >= 0 with ``weakly_convex``.
         bound: ``tight``, or ``published`` (``nonconvex`` only).
         start_error: e >= 0, distance between the rewind point and the true training
             state.
@@ -108,7 +113,9 @@ def trajectory_sensitivity(
             f"bound: must be 'tight' with regime {regime!r}, got 'published', which "
             "is about losses that need not be convex"
         )
-    later = _contraction_minus_one(learning_rate, smoothness, regime, strong_convexity)
+    later = _contraction_minus_one(
+        learning_rate, smoothness, regime, strong_convexity, weak_convexity
+    )
     earlier, divisor = later, samples
     if bound == "published":
         divisor = samples - forget
@@ -134,6 +141,7 @@ def step_contraction(
     smoothness: float,
     regime: Regime = "nonconvex",
     strong_convexity: float = 0.0,
+    weak_convexity: float | None = None,
 ) -> float:
     """Return c, the Lipschitz constant of one gradient step, rounded up.
 
@@ -146,8 +154,17 @@ def step_contraction(
     wrong = InvalidPrivacyParameterError
     validate.number(error=wrong, learning_rate=learning_rate, above=0)
     validate.number(error=wrong, smoothness=smoothness, at_least=0)
-    excess = _contraction_minus_one(learning_rate, smoothness, regime, strong_convexity)
+    excess = _contraction_minus_one(
+        learning_rate, smoothness, regime, strong_convexity, weak_convexity
+    )
     return 1.0 if excess == 0 else _next_float_up(1 + excess)
+
+
+def weakly_convex_step_fits(
+    learning_rate: float, smoothness: float, weak_convexity: float
+) -> bool:
+    """Return whether eta (L - rho) <= 2, as the regime ``weakly_convex`` requires."""
+    return learning_rate * (smoothness - weak_convexity) <= 2 * (1 + _STEP_TOLERANCE)
 
 
 def rewind_steps_for(
@@ -163,6 +180,7 @@ def rewind_steps_for(
     samples: int,
     regime: Regime = "nonconvex",
     strong_convexity: float = 0.0,
+    weak_convexity: float | None = None,
     bound: TrajectoryBound = "tight",
     calibration: Literal["analytic", "classic"] = "analytic",
     reproduce: bool = False,
@@ -186,6 +204,7 @@ def rewind_steps_for(
             samples=samples,
             regime=regime,
             strong_convexity=strong_convexity,
+            weak_convexity=weak_convexity,
             bound=bound,
         )
         return reached <= allowed
@@ -290,13 +309,19 @@ def _max_sensitivity(
 
 
 def _contraction_minus_one(
-    learning_rate: float, smoothness: float, regime: Regime, strong_convexity: float
+    learning_rate: float,
+    smoothness: float,
+    regime: Regime,
+    strong_convexity: float,
+    weak_convexity: float | None,
 ) -> float:
     """Return c - 1, which avoids the loss of precision of c near 1."""
     validate.one_of(get_args(Regime), regime=regime)
     product = learning_rate * smoothness
     if regime == "nonconvex":
         return product
+    if regime == "weakly_convex":
+        return _weakly_convex_excess(learning_rate, smoothness, weak_convexity)
     fits = product <= 2 if regime == "convex" else product < 2
     if not fits:
         raise SensitivityUnprovenError(
@@ -314,6 +339,23 @@ def _contraction_minus_one(
     )
     # max(|1 - eta mu|, |1 - eta L|) = 1 - min(eta mu, 2 - eta L), as mu <= L.
     return -min(learning_rate * strong_convexity, 2 - product)
+
+
+def _weakly_convex_excess(rate: float, smoothness: float, rho: float | None) -> float:
+    """Return c - 1 for c = max(1 + eta rho, eta L - 1), which holds for every eta."""
+    if rho is None:
+        raise SensitivityUnprovenError(
+            "weak_convexity: must be known for regime 'weakly_convex', got None; use "
+            "regime='nonconvex'"
+        )
+    validate.number(error=InvalidPrivacyParameterError, at_least=0, weak_convexity=rho)
+    if not weakly_convex_step_fits(rate, smoothness, rho):
+        raise SensitivityUnprovenError(
+            "learning_rate: must be at most 2 / (L - rho) = "
+            f"{2 / (smoothness - rho):.6g} for regime 'weakly_convex', got {rate!r}; "
+            "train with a lower rate, or use regime='nonconvex'"
+        )
+    return max(rate * rho, rate * smoothness * (1 + _ULP) - 2)
 
 
 def _geometric_sum(excess: float, terms: int) -> tuple[float, float]:

@@ -37,6 +37,8 @@ class LocalHistory:
             and weight decay included; None where no bound is known.
         gradient_bound: G, bound on the norm of every sample's gradient, data term only.
         strong_convexity: mu >= 0 of the objective, or None where it is not convex.
+        weak_convexity: rho, where no sample's Hessian has an eigenvalue below -rho;
+            None for convex objectives and where no bound is known.
         gossip: Whether the trajectory was mixed with neighbours'.
         private: Whether training added noise to its steps.
         uncovered: Description of any features of training that these fields do not
@@ -62,6 +64,7 @@ class LocalHistory:
     smoothness: Assumption | None = None
     gradient_bound: Assumption | None = None
     strong_convexity: Assumption | None = None
+    weak_convexity: Assumption | None = None
     gossip: bool
     private: bool = False
     uncovered: str = ""

@@ -157,6 +157,7 @@ def calibrate_guarantee(
             "strong_convexity: must be above 0 for regime='strongly_convex', got "
             f"{None if mu is None else mu.value}; give it, or use regime='auto'"
         )
+    rho = _value(constants.weak_convexity) if regime == "weakly_convex" else None
     sensitivity = trajectory_sensitivity(
         rewind_steps=history.steps - start.step,
         steps=history.steps,
@@ -167,6 +168,7 @@ def calibrate_guarantee(
         samples=history.samples,
         regime=regime,
         strong_convexity=0.0 if regime != "strongly_convex" else _value(mu),
+        weak_convexity=rho,
         bound=method.bound,
         start_error=start.error,
     )
@@ -183,6 +185,7 @@ def calibrate_guarantee(
         clipped=history.clip_norm is not None,
         regime=regime,
         strong_convexity=0.0 if regime != "strongly_convex" else _value(mu),
+        weak_convexity=rho,
     )
     sensitivity, rounded = rounding.add_to_sensitivity(sensitivity)
     noise_std, epsilon = _noise_and_epsilon(

@@ -23,7 +23,9 @@ class R2dHyperparameters:
     delta: float = 1e-5
     noise_std: float | None = None
     bound: TrajectoryBound = "tight"
-    regime: Literal["auto", "nonconvex", "convex", "strongly_convex"] = "auto"
+    regime: Literal[
+        "auto", "nonconvex", "convex", "strongly_convex", "weakly_convex"
+    ] = "auto"
     calibration: Literal["analytic", "classic"] = "analytic"
     smoothness: float | None = None
     gradient_bound: float | None = None

@@ -9,8 +9,12 @@ from dataclasses import dataclass, replace
 from torch import nn
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.bounds.rewind_sensitivity import Regime
+from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
+    Regime,
+    weakly_convex_step_fits,
+)
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.models.curvature.smoothness import (
     estimate_gradient_bound,
     estimate_smoothness,
@@ -26,7 +30,7 @@ _NAMES = {
     "gradient_bound": "gradient bound (G)",
     "strong_convexity": "strong convexity (mu)",
 }
-_HIDDEN = ("mlp", "small-cnn", "resnet8")
+_HIDDEN = ("huber-network", "mlp", "small-cnn", "resnet8")
 _FLATTENING = ("cross-entropy", "binary-logistic")
 _KINKS = (nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.PReLU, nn.MaxPool2d)
 _LAST_DIGITS = 1e-12
@@ -40,6 +44,8 @@ class LossConstants:
         smoothness: L, including l2 and weight decay.
         gradient_bound: G, the bound on the data term's gradient.
         strong_convexity: mu >= 0; None if the loss may not be convex.
+        weak_convexity: rho, the proven bound on the negative curvature of a nonconvex
+            loss; always None with gossip, for which no such bound is derived.
         nonconvex: Whether the model's type is known and gives no convexity: a neural
             network with hidden layers, or softmax with clipped gradients.
     """
@@ -47,23 +53,36 @@ class LossConstants:
     smoothness: Assumption | None
     gradient_bound: Assumption | None
     strong_convexity: Assumption | None
+    weak_convexity: Assumption | None = None
     nonconvex: bool
 
     def regime(self, method: R2dHyperparameters, rate: float) -> Regime:
         """Return the requested regime; with ``auto``, the tightest known one."""
+        self.check_regime(method)
         if method.regime != "auto":
             return method.regime
-        if method.bound == "published" or None in (
-            self.smoothness,
-            self.strong_convexity,
-        ):
+        if method.bound == "published" or self.smoothness is None:
             return "nonconvex"
-        assert self.smoothness is not None
-        assert self.strong_convexity is not None
-        product = rate * float(self.smoothness.value)
+        smooth = float(self.smoothness.value)
+        if self.strong_convexity is None:
+            rho = self.weak_convexity
+            if rho and weakly_convex_step_fits(rate, smooth, float(rho.value)):
+                return "weakly_convex"
+            return "nonconvex"
+        product = rate * smooth
         if float(self.strong_convexity.value) > 0 and product < 2:
             return "strongly_convex"
         return "convex" if product <= 2 else "nonconvex"
+
+    def check_regime(self, method: R2dHyperparameters) -> None:
+        """Reject the regime ``weakly_convex`` where no rho is proven."""
+        if method.regime == "weakly_convex" and self.weak_convexity is None:
+            raise SensitivityUnprovenError(
+                "regime: must be one whose constants are known, got 'weakly_convex', "
+                "which is proven only for one huber-network that was trained without "
+                "gossip or clipping and is rewound with reentry='requester'; use "
+                "regime='auto'"
+            )
 
     def assumptions(self, regime: Regime) -> list[Assumption]:
         """Return the constants that the bound of a regime uses."""
@@ -81,6 +100,9 @@ class LossConstants:
                     note=f"give {key}, or safety to have it estimated",
                 )
             found.append(replace(constant, name=_NAMES[key]))
+        if regime == "weakly_convex":
+            assert self.weak_convexity is not None
+            found.append(self.weak_convexity)
         return [*found, self._convexity_assumption(regime)]
 
     def _convexity_assumption(self, regime: Regime) -> Assumption:
@@ -90,11 +112,13 @@ class LossConstants:
         note = "known from the model's registered type"
         if regime == "nonconvex":
             known, note = True, "only smoothness of the loss is required"
+        elif regime == "weakly_convex":
+            known = True
         elif self.nonconvex:
             note = "the model's registered type is not convex; use regime='nonconvex'"
         elif not known:
             note = "stated by the caller"
-        wrong = regime != "nonconvex" and self.nonconvex
+        wrong = regime in ("convex", "strongly_convex") and self.nonconvex
         return Assumption(
             name="regime",
             value=regime,
@@ -131,6 +155,7 @@ def gather_constants(
                     return None
     return LossConstants(
         **found,
+        weak_convexity=None if history.gossip else history.weak_convexity,
         nonconvex=nonconvex_by_type(task.model)
         or (task.model.convex and history.strong_convexity is None),
     )

@@ -17,7 +17,7 @@ algorithm 3                ``start="proximal"``
 =========================  =====================================================
 
 Deviations from the paper: the default bound is the tight one, which is never larger and
-exploits convexity; noise is calibrated by the exact Gaussian mechanism at every
+exploits (weak) convexity; noise is calibrated by the exact Gaussian mechanism at every
 epsilon; momentum, decay, clipping and minibatches of the recorded training are repeated
 too, but anything that the theorem does not cover makes the certificate ``heuristic``.
 The constants of the published code, from random directions at the last state and from
@@ -31,6 +31,9 @@ What to expect:
   :math:`\eta L T = 150`: only convex losses, or :math:`\eta L T` of order 1, leave a
   usable model. The published sigma of 0.01 on a neural network means an epsilon
   between 1e3 and 1e8 (``experiments/certified_rewind.py``).
+* For one ``huber-network`` it grows only like :math:`e^{\eta\rho T}`, with the proven
+  bound rho on negative curvature. That certifies a nonconvex loss, but the network
+  learns no features (``experiments/certified_rewind_nonconvex.py``).
 * In float32 with many samples and small steps, and in float64 with deep rewinds of
   long, strongly convex runs, rounding exceeds 1 % of the sensitivity and the result is
   ``heuristic``. Train in float64, rewind less, or use ``rewind=1``, which is exact.
@@ -104,7 +107,8 @@ class R2d(R2dHyperparameters):
         noise_std: Fixes the noise instead; the resulting epsilon is reported.
         bound: ``tight``, or ``published`` for comparison.
         regime: Convexity that the bound assumes; ``auto`` is the tightest regime that
-            the model's type proves.
+            the model's type proves. ``weakly_convex`` is for one ``huber-network``,
+            without gossip.
         calibration: Noise calibration; ``classic`` needs epsilon < 1.
         smoothness: L, including l2 and weight decay; None uses the model's constant, if
             it has one.

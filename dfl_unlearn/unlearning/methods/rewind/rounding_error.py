@@ -9,6 +9,8 @@ of d terms, whose error the curvature carries into the gradient; the gradient is
 over k samples; and the state, of norm at most r, is mixed from w terms and stored. Here
 gamma is half the machine epsilon. The rewound and the retrained model both incur this
 error in every step, and later steps propagate it like the influence of the forget set.
+The same bound holds for ``huber-network``, with its number of parameters as d and with
+32 added to k (``docs/derivations.md`` D30).
 
 The bound uses only public values (r is the norm that T steps of length eta G can reach
 from the initial parameters), so noise may be calibrated to it. It is added to the
@@ -28,6 +30,7 @@ from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     trajectory_sensitivity,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.huber_network import HuberNetwork
 
 ROUNDING_SHARE = 0.01
 """Fraction of the sensitivity above which rounding makes a certificate heuristic."""
@@ -106,6 +109,7 @@ def training_rounding_bound(
     clipped: bool,
     regime: Regime,
     strong_convexity: float = 0.0,
+    weak_convexity: float | None = None,
     peers: int = 1,
     mixed: int = 0,
 ) -> RoundingBound:
@@ -119,7 +123,8 @@ def training_rounding_bound(
     width = model.size
     if structure is not None:
         width = max(sum(layer.weight.shape) + 1 for layer in structure.layers)
-    summed = rows + (model.size if clipped else 0)
+    huber = isinstance(model, HuberNetwork)
+    summed = rows + (model.size if clipped else 0) + (32 if huber else 0)
     longest = max(width, summed, mixed) + 8
     each = math.inf
     if longest * epsilon < 1:  # gamma_k = k u / (1 - k u), u half an epsilon
@@ -142,9 +147,10 @@ def training_rounding_bound(
             samples=2,
             regime=regime,
             strong_convexity=strong_convexity,
+            weak_convexity=weak_convexity,
         )
-    linear = model.convex and structure is not None
-    return RoundingBound(distance=distance, ulp=epsilon * radius, proven=linear)
+    proven = huber or (model.convex and structure is not None)
+    return RoundingBound(distance=distance, ulp=epsilon * radius, proven=proven)
 
 
 def _param_norm_bound(

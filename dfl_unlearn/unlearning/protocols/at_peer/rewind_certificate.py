@@ -147,6 +147,7 @@ def a_priori_sensitivity_bound(
 ) -> NetworkBound:
     """Compute the bound from hyperparameters, run and request, without training."""
     constants = _loss_constants(method, run, request)
+    constants.check_regime(method)
     smooth, slope = constants.smoothness, constants.gradient_bound
     assert smooth is not None
     assert slope is not None
