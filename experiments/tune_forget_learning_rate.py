@@ -142,6 +142,7 @@ def main(arguments: list[str] | None = None) -> None:
     for (setting, name), by_value in found.items():
         gaps = {v: float(np.abs(np.mean(off, 0)).mean()) for v, off in by_value.items()}
         best = min(gaps, key=gaps.__getitem__)
+        table = setting + (method_recipes.NETWORK if settings.network else "")
         texts = []
         for value, gap in sorted(gaps.items()):
             paired = 100 * float(np.abs(by_value[value]).mean())
@@ -149,7 +150,7 @@ def main(arguments: list[str] | None = None) -> None:
             texts.append(f"{value:g}: {100 * gap:.2f} ({paired:.2f}){mark}")
             grid.append(
                 {
-                    "setting": setting,
+                    "setting": table,
                     "method": name,
                     "value": value,
                     "gap": round(100 * gap, 2),
@@ -158,7 +159,6 @@ def main(arguments: list[str] | None = None) -> None:
             )
         print(f"{setting:12} {name:24} {'  '.join(texts)}", flush=True)
         method = tunable(recipes, setting)[name]
-        table = setting + (method_recipes.NETWORK if settings.network else "")
         tables.setdefault(table, {})[name] = table_of(
             name, tuned(method, best, settings.network)
         )
