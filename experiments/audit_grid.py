@@ -1,8 +1,8 @@
 """Empirical privacy audits of certificates, with negative controls.
 
-    python experiments/audit_grid.py                    # 66 configurations, both cores
+    python experiments/audit_grid.py                    # 78 configurations, hours
     python experiments/audit_grid.py --preset quick     # 2 small ones, seconds
-    python experiments/audit_grid.py replicas=400 jobs=1
+    python experiments/audit_grid.py replicas=400 'protocols=["langevin"]'
 
 Each row is one certified configuration: a topology, a protocol and an epsilon. On both
 neighbouring datasets, a model is trained and released ``replicas`` times; half of the
@@ -12,6 +12,9 @@ the measured L2 distance and noise agree with the certificate. Noise is checked 
 topology and protocol, since epsilon only rescales it. The models are convex, in
 float64: logistic regression on the data of test oracle L6 (ridge regression on R4 for
 the stacked target), extended to other numbers of peers. Peer 1 unlearns three samples.
+
+The cases of ``PROTOCOLS`` run on every topology with varying epsilon. Those of
+``DEFAULTS`` keep the protocol's defaults, epsilon included, and run on the first two.
 
 Completed rows are not rerun; delete the table to start from scratch. The exit code is 3
 if a certificate was refuted. Writes ``runs/audit_grid/table.csv``.
@@ -23,7 +26,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import as_completed
 from dataclasses import asdict, dataclass, replace
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -31,13 +33,20 @@ import networkx as nx
 import numpy as np
 import pandas as pd
 import torch
-from settings import choose, folder_of, processes
+from settings import check_names, choose, folder_of, processes
 
 from dfl_unlearn import (
+    AtPeer,
+    CertifiedRemoval,
+    DpGossip,
+    DpGossipBaseline,
     ForgetRequest,
+    Langevin,
     NewtonFisher,
+    NoisyFineTune,
     OneShotNewton,
     PeerData,
+    R2d,
     RrDu,
     SimulationConfig,
     load_topology,
@@ -90,6 +99,17 @@ PROTOCOLS: dict[str, UnlearningProtocol] = {
     "one-shot solver": OneShotNewton(residual_cap=1e-4),  # a single step exceeds it
 }
 TWICE = ("newton model", "newton own", "newton correction")
+DEFAULTS: dict[str, UnlearningProtocol] = {
+    "rr-du": RrDu(),
+    "noisy-fine-tune": NoisyFineTune(),
+    "certified-removal": CertifiedRemoval(),
+    "langevin": Langevin(),
+    "dp-gossip": DpGossipBaseline(rounds=1),  # the audit rejects the default, 0
+    "at-peer r2d": AtPeer(method=R2d(), reentry="rewind_network"),
+}
+CASES = PROTOCOLS | DEFAULTS
+PRIVATE = DpGossip(rate=1.0, noise_multiplier=50.0)
+"""Training for the protocols that need privacy. It sets the epsilon of dp-gossip."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +117,7 @@ class Settings:
     """Size of each audit and number of parallel jobs."""
 
     networks: tuple[str, ...] = tuple(NETWORKS)
+    protocols: tuple[str, ...] = tuple(CASES)
     replicas: int = 2000
     gamma: float = 1e-3
     rounds: int = 40
@@ -114,6 +135,8 @@ QUICK = Settings(
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
+    check_names(NETWORKS, networks=settings.networks)
+    check_names(CASES, protocols=settings.protocols)
     path = folder_of(__file__) / "table.csv"
     done = read(path, settings)
     left = [c for c in configurations(settings) if "/".join(map(str, c)) not in done]
@@ -135,16 +158,17 @@ def main(arguments: list[str] | None = None) -> None:
         sys.exit(3)
 
 
-def configurations(settings: Settings) -> Iterator[tuple[str, str, float]]:
-    """Yield (topology, protocol, epsilon); each protocol gets every epsilon."""
-    found = 0
-    for i, network in enumerate(settings.networks):
-        for j, name in enumerate(PROTOCOLS):
-            for step in (0, 2) if name in TWICE else (0,):
-                if found == settings.most:
-                    return
-                found += 1
-                yield network, name, EPSILONS[(i + j + step) % len(EPSILONS)]
+def configurations(settings: Settings) -> list[tuple[str, str, float]]:
+    """Return (topology, protocol, epsilon) of each row; 1 is the default epsilon."""
+    varied = [
+        (network, name, EPSILONS[(i + j + step) % len(EPSILONS)])
+        for i, network in enumerate(settings.networks)
+        for j, name in enumerate(PROTOCOLS)
+        for step in ((0, 2) if name in TWICE else (0,))
+    ]
+    defaults = [(one, name, 1.0) for one in settings.networks[:2] for name in DEFAULTS]
+    chosen = [case for case in varied + defaults if case[1] in settings.protocols]
+    return chosen[: settings.most]
 
 
 def run_all(
@@ -165,24 +189,27 @@ def audited(settings: Settings, which: tuple[str, str, float]) -> dict[str, Any]
     """Return the row of one configuration."""
     network, name, epsilon = which
     began = time.perf_counter()
-    run = trained(settings, network, stacked=name == "newton stack")
+    run = trained(settings, network, name)
     request = ForgetRequest.samples(peer=1, indices=[0, 1, 2], request_id="r0")
-    protocol = replace(PROTOCOLS[name], epsilon=epsilon)  # type: ignore[type-var]
-    pair = settings.networks.index(network) + list(PROTOCOLS).index(name)
+    protocol, noise_check = CASES[name], True
+    if name in PROTOCOLS:
+        protocol = replace(protocol, epsilon=epsilon)  # type: ignore[type-var]
+        pair = settings.networks.index(network) + list(PROTOCOLS).index(name)
+        noise_check = epsilon == EPSILONS[pair % len(EPSILONS)]
     result = audit_epsilon(
         run,
         request,
         protocol,
         replicas=settings.replicas,
         gamma=settings.gamma,
-        noise_check=epsilon == EPSILONS[pair % len(EPSILONS)],
+        noise_check=noise_check,
     )
     return {
         "case": "/".join(map(str, which)),
         "network": network,
         "protocol": name,
         "scope": result.claim.scope,
-        "epsilon": epsilon,
+        "epsilon": round(result.claim.epsilon, 4),
         "verdict": result.verdict,
         "epsilon_lower": round(result.epsilon_lower, 4),
         "ceiling": round(result.ceiling, 4),
@@ -213,10 +240,9 @@ def controls(result: AuditResult) -> dict[str, Any]:
     return {"shift_over_noise": int(ratio), **found}
 
 
-@cache
-def trained(settings: Settings, network: str, *, stacked: bool) -> TrainedRun:
-    """Return the run that an audit repeats."""
-    n = NETWORKS[network]
+def trained(settings: Settings, network: str, name: str) -> TrainedRun:
+    """Return the run that the audit of a case repeats."""
+    n, protocol, stacked = NETWORKS[network], CASES[name], name == "newton stack"
     topology = (
         Topology.from_graph(nx.petersen_graph(), name="petersen")
         if network.startswith("petersen")
@@ -232,6 +258,13 @@ def trained(settings: Settings, network: str, *, stacked: bool) -> TrainedRun:
         record=RecordPlan(parts=frozenset({"training_residual"})),
     )
     data = r4_rows(n) if stacked else l6_rows(n)
+    if name in DEFAULTS:  # public, as the bounds of Langevin rounds and R2D require
+        data = replace(data, norm_bound=1.0)
+    if getattr(protocol, "needs_private", False):
+        local = LocalSteps(learning_rate=0.3)
+        config = replace(config, trainer=PRIVATE, local=local, record=RecordPlan())
+    elif isinstance(protocol, AtPeer):
+        config = replace(config, record=RecordPlan())  # with checkpoints
     model = models.build(
         "linear" if stacked else "logistic",
         input_shape=tuple(data.store.inputs.shape[1:]),
@@ -299,7 +332,7 @@ def line(row: dict[str, Any]) -> str:
     ratio, noise = row["shift_over_noise"], row["noise_over_claimed"]
     measured = "" if pd.isna(noise) else f"noise x{noise:.3f}  "
     return (
-        f"{row['network']:11} {row['protocol']:18} epsilon {row['epsilon']:3g}  "
+        f"{row['network']:11} {row['protocol']:18} epsilon {row['epsilon']:4.3g}  "
         f"{row['verdict']:10} bound {row['epsilon_lower']:.2f} of at most "
         f"{row['ceiling']:.2f}  controls {seen} (shift/noise {ratio})  "
         f"{measured}{row['seconds']:.0f} s"

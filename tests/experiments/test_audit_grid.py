@@ -1,11 +1,17 @@
 """Certified configurations under audit: none is refuted, and every audit could have."""
 
 import importlib
+import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pandas as pd
 import pytest
+
+from dfl_unlearn import AtPeer, ForgetRequest, unlearn
+from dfl_unlearn.unlearning.contracts import unlearners
+from dfl_unlearn.unlearning.single_model.interface import methods
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 
@@ -30,9 +36,53 @@ def sound(table):
     )
 
 
+def certifying(registry):
+    """The classes of the package's entries that can print ``certified``."""
+    entries = (registry.get(name) for name in registry.names())
+    return {
+        entry
+        for entry in entries
+        if entry.__module__.startswith("dfl_unlearn.")
+        and (
+            getattr(entry, "claim", None) == "certified"
+            or isinstance(getattr(entry, "claim", None), property)  # it depends
+        )
+    }
+
+
+def test_every_protocol_that_can_certify_has_a_case(grid):
+    cases = [grid.CASES[name] for _, name, _ in grid.configurations(grid.FULL)]
+    assert certifying(unlearners) == {type(case) for case in cases}
+    at_peers = {type(case.method) for case in cases if isinstance(case, AtPeer)}
+    on_graphs = {methods.get(name) for name in ("ceu", "cgu", "idea")}  # not auditable
+    assert certifying(methods) - on_graphs == at_peers
+
+
+def test_every_protocol_has_a_case_with_its_defaults(grid):
+    defaults = [grid.CASES[n] for _, n, e in grid.configurations(grid.FULL) if e == 1]
+    lacking = {entry for entry in certifying(unlearners) if entry() not in defaults}
+    # The first two certify nothing by default; the audit rejects the third's default.
+    names = ("at-peer", "fine-tune", "dp-gossip")
+    assert lacking == {unlearners.get(name) for name in names}
+
+
+@pytest.mark.long
+def test_the_default_cases_issue_a_certificate_that_an_audit_can_refute(grid):
+    request = ForgetRequest.samples(peer=1, indices=[0, 1, 2])
+    for name, protocol in grid.DEFAULTS.items():
+        run = grid.trained(grid.FULL, "path4", name)
+        certificate = unlearn(run, request, protocol).certificate
+        assert certificate.status.startswith("certified"), name
+        assert 0.5 <= certificate.epsilon <= max(grid.EPSILONS), name
+
+
 def test_the_committed_table_is_the_whole_grid_and_sound(grid):
     table = pd.read_csv(EXPERIMENTS / "expected" / "audit_grid.csv")
-    cases = ["/".join(map(str, c)) for c in grid.configurations(grid.FULL)]
+    settings = grid.FULL
+    if not (EXPERIMENTS / "expected" / "audit_grid.record.json").exists():
+        # The table predates the default cases, as docs/results.md says.
+        settings = replace(settings, protocols=tuple(grid.PROTOCOLS))
+    cases = ["/".join(map(str, c)) for c in grid.configurations(settings)]
     assert sorted(table.case) == sorted(cases)
     assert len(cases) >= 50
     assert set(table.settings) == {grid.identity(grid.FULL)}
@@ -87,10 +137,11 @@ def test_a_refuted_row_ends_with_code_3(grid, tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.statistical
 def test_certified_never_refuted(grid, tmp_path, monkeypatch):
-    # One network of the grid, all protocols, at 99.9 % confidence each; the others and
-    # 2,000 replicas are the script's, whose table is committed.
+    # One network of the grid, its varied cases, at 99.9 % confidence each; the others
+    # and 2,000 replicas are the script's, whose table is committed.
     monkeypatch.chdir(tmp_path)
-    grid.main(['networks=["ring6"]', "replicas=1000", "jobs=1"])
+    varied = f"protocols={json.dumps(list(grid.PROTOCOLS))}"
+    grid.main(['networks=["ring6"]', varied, "replicas=1000", "jobs=1"])
     table = pd.read_csv(tmp_path / "runs" / "audit_grid" / "table.csv")
     assert len(table) == 11
     assert set(table.verdict) <= {"consistent", "powerless"}
