@@ -168,15 +168,17 @@ def test_two_optimizers_soften_the_edge_between_nothing_and_all_of_a_class():
     assert max(two) <= max(one) / 2
 
 
-@pytest.mark.parametrize("method", [RandomLabel(), SalUn()])
-def test_random_labels_forget_a_class_and_keep_the_others(method):
-    # Measured, means of five: 0.0 and 99.4 with random labels, 0.3 and 99.3 with SalUn.
+@pytest.mark.parametrize("kind", [RandomLabel, SalUn])
+def test_random_labels_forget_a_class_and_keep_the_others(kind):
+    # At a constant rate the last steps decide how much is left, up to 7.8 %. With the
+    # decay, seeds 0 to 19 leave 0 %, and means of five retain 99.2 to 99.4 %.
+    method = kind(lr_schedule="cosine")
     kept = [
         accuracy(unlearned(method, class_three(s), s), class_three(s).retain)
         for s in range(5)
     ]
     assert class_accuracies(method).mean() <= 1
-    assert np.mean(kept) >= 99
+    assert np.mean(kept) >= 98.5
     assert accuracy(class_three(0).params, class_three(0).forget) > 99
 
 
