@@ -75,6 +75,8 @@ class Settings:
         places: ``one model``, or ``network`` (before and after averaging).
         methods: Method names as in the tables, besides the controls; () selects all.
         seeds: Seeds of training and the forget sets.
+        extra_metrics: Whether to measure further attacks and the steps to relearn. They
+            take most of the time, and the gap does not depend on them.
         workers: Processes; 0 is one per core.
     """
 
@@ -83,6 +85,7 @@ class Settings:
     places: tuple[str, ...] = WHERE
     methods: tuple[str, ...] = ()
     seeds: tuple[int, ...] = (0, 1, 2, 3, 4)
+    extra_metrics: bool = True
     workers: int = 0
 
     def __post_init__(self) -> None:
@@ -244,6 +247,7 @@ def jobs(settings: Settings) -> list[tuple[Case, dict[str, Method], frozenset[st
                         setting=setting,
                         network=place == "network",
                         seed=seed,
+                        extra_metrics=settings.extra_metrics,
                     )
                     found.append((case, chosen, tuned))
     return found
@@ -323,7 +327,7 @@ def digest(case: Case, method: Method | None, tuned: bool = False) -> str:
         "forget sets": forget_sets.VERSION,
         "training": asdict(case.training),
         "validation": case.validation,
-        "metrics": method_cases.METRICS,
+        "metrics": method_cases.METRICS if case.extra_metrics else (),
         "network": network,
         "method": "" if method is None else fields_of(method),
         "tuned": tuned,

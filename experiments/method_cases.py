@@ -127,6 +127,7 @@ class Case:
         network: Whether there are ``PEERS`` peers on a ring, or one model.
         seed: Seed of training and the forget set.
         validation: Whether a validation split replaces the test set, for tuning.
+        extra_metrics: Whether ``METRICS`` are measured too.
     """
 
     training: Training
@@ -134,6 +135,7 @@ class Case:
     network: bool
     seed: int
     validation: bool = False
+    extra_metrics: bool = True
 
     @property
     def places(self) -> tuple[Place, ...]:
@@ -247,6 +249,7 @@ def lines(
     case = prepared.case
     rounds = MIXING_ROUNDS if place == PLACES[2] else 0
     prepared = _mixed(prepared, rounds)  # both retrained runs are averaged too
+    extra = METRICS if case.extra_metrics else ()
     success = ("attack-success",) if case.setting == "backdoor" else ()
 
     def line(name: str, outcome: Outcome, note: str = "") -> Line:
@@ -255,7 +258,7 @@ def lines(
             setting=case.name(place),
             method=name,
             seed=case.seed,
-            metrics=(*METRICS, *success),
+            metrics=(*extra, *success),
             note=note,
         )
 

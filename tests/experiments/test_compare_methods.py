@@ -91,9 +91,10 @@ def test_whatever_changes_a_line_changes_its_digest(script, monkeypatch):
         script.digest(alone, base, tuned=True),
         script.digest(alone, FineTune(epochs=2)),
         script.digest(replace(alone, validation=True), base),
+        script.digest(replace(alone, extra_metrics=False), base),
         script.digest(replace(alone, training=replace(training, rounds=2)), base),
     ]
-    assert len({*before, *others}) == 8
+    assert len({*before, *others}) == 9
     for module, name, value in (
         (script, "FORMAT", 0),
         (script.forget_sets, "VERSION", 0),
