@@ -26,14 +26,14 @@ def d(a, b):
     return sum((x - y) ** 2 for x, y in zip(a, b, strict=True))
 
 
-def neighbours(p, forget, retain, k):
+def neighbours(p, forget, retain, k, by="representation"):
     """For each forgotten row the places of the k most similar, most similar first."""
     found = []
     for x in forget:
-        z = representation(p, x, normalize=False)
+        z = x if by == "input" else representation(p, x, normalize=False)
         sims = []
         for y in retain:
-            other = representation(p, y, normalize=False)
+            other = y if by == "input" else representation(p, y, normalize=False)
             sims.append(float(z @ other / (z.norm() * other.norm())))
         found.append(sorted(range(len(retain)), key=lambda j, s=sims: -s[j])[:k])
     return found
@@ -63,6 +63,7 @@ def one_step(
     margin,
     normalize=True,
     k=5,
+    by="representation",
     preservation=1.0,
     scale=0.1,
     fixed=0.001,
@@ -75,7 +76,7 @@ def one_step(
     own=None,
 ):
     """Parameters after one gradient step from ``current`` on all forgotten rows."""
-    near = neighbours(p, forget, retain, k)
+    near = neighbours(p, forget, retain, k, by)
 
     def z(q, x):
         return representation(q, x, normalize)

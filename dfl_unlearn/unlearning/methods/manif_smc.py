@@ -32,8 +32,11 @@ random network (``margin="midpoint_random"``). A reply to reviewers says that th
 control point is fitted on the neighbours; the loss and the optimizer for that are our
 choice.
 
-On digits, ``reference`` moves away from the retrained model. On correctly labelled
-samples, neither variant does better than doing nothing.
+On digits, ``reference`` moves away from the retrained model. Neighbours by
+representation come from the model that memorized the forget samples, so pulling
+correctly labelled samples toward them is no better than doing nothing.
+``neighbours_by="input"`` is our remedy, for data whose inputs are similar when their
+content is.
 """
 
 from collections.abc import Callable
@@ -84,9 +87,9 @@ class ManifSmc:
     ``variant="pull"`` is reconstructed from the paper's abstract. The authors' code
     minimizes ``variant="reference"``, which pushes the other way. With mislabelled
     samples or class unlearning (on digits), the first moves toward the retrained model
-    and the second away from it. Correctly labelled samples have neighbours of the same
-    class, so pulling is no better than doing nothing. One epoch, as published, is short
-    for a small model; three unlearn more.
+    and the second away from it. For correctly labelled samples, pulling is no better
+    than doing nothing unless ``neighbours_by="input"``. One epoch, as published, is
+    short for a small model; three unlearn more.
 
     Attributes:
         variant: ``pull`` or ``reference``.
@@ -97,6 +100,9 @@ class ManifSmc:
             representation (``sample``), or the mean over all samples with the same
             class predicted by the original model (``class``; no label is read).
         neighbours: Number k of nearest retained samples.
+        neighbours_by: Where cosine similarity is measured: in the original
+            ``representation``, as published, or in the flattened ``input`` (our
+            change), which training on the forget set has not shaped.
         positive: p_u of ``reference``: a neighbour redrawn in each epoch (``random``),
             or the most similar one (``nearest``).
         normalize: Whether representations are divided by their norm.
@@ -122,6 +128,7 @@ class ManifSmc:
     margin: Literal["smc", "fixed", "midpoint_random"] = "smc"
     own_centroid: Literal["sample", "class"] = "sample"
     neighbours: int = 5
+    neighbours_by: Literal["representation", "input"] = "representation"
     positive: Literal["random", "nearest"] = "random"
     normalize: bool = True
     preservation: float = 1.0
@@ -144,6 +151,7 @@ class ManifSmc:
         validate.one_of(("pull", "reference"), variant=self.variant)
         validate.one_of(("smc", "fixed", "midpoint_random"), margin=self.margin)
         validate.one_of(("sample", "class"), own_centroid=self.own_centroid)
+        validate.one_of(("representation", "input"), neighbours_by=self.neighbours_by)
         validate.one_of(("random", "nearest"), positive=self.positive)
         validate.one_of(("labels", "representation"), w_loss=self.w_loss)
         validate.of_type(bool, normalize=self.normalize)
@@ -177,10 +185,22 @@ class ManifSmc:
         return frozenset(parts)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters after the epochs over the forget set."""
+        """Return the parameters after the epochs over the forget set.
+
+        Raises:
+            InvalidHyperparameterError: If neighbours are to be found by inputs that are
+                tokens or single numbers, such as the nodes of a graph.
+        """
         same = unchanged(self, task)
         if same is not None:
             return same
+        assert task.forget is not None
+        numbers = task.model.reads_texts or task.forget.inputs.shape[1:].numel() == 1
+        if self.neighbours_by == "input" and numbers:
+            raise InvalidHyperparameterError(
+                "neighbours_by: must be 'representation' for tokens, nodes and inputs "
+                "of one number, got 'input'; their cosine similarity is meaningless"
+            )
         work = LocalWork(task, rng)
         if work.spent():
             return work.outcome()
@@ -210,7 +230,10 @@ class _ManifSmcRun:
         before = self.embed(task.params)
         gone = _apply_in_chunks(before, self.gone)
         self.kept_before = _apply_in_chunks(before, self.kept.inputs)
-        self.near = cosine_nearest_neighbours(gone, self.kept_before, method.neighbours)
+        keys = (gone, self.kept_before)
+        if method.neighbours_by == "input":
+            keys = (self.gone, self.kept.inputs)
+        self.near = cosine_nearest_neighbours(*keys, method.neighbours)
         self.centre = self.kept_before[self.near].mean(1)
         self.own = gone if method.own_centroid == "sample" else self.class_means(gone)
         self.chosen = self.near[:, 0]

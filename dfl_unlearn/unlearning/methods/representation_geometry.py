@@ -18,9 +18,11 @@ def l2_normalize(z: Tensor) -> Tensor:
 def cosine_nearest_neighbours(queries: Tensor, pool: Tensor, count: int) -> Tensor:
     """Return the indices of each query's nearest neighbours by cosine similarity.
 
-    ``queries`` is ``(m, d)`` and ``pool`` ``(n, d)``. The result is int64
-    ``(m, min(count, n))``, most similar first.
+    ``queries`` is ``(m, ...)`` and ``pool`` ``(n, ...)``; each sample is flattened.
+    The result is int64 ``(m, min(count, n))``, most similar first.
     """
+    dtype = pool.dtype if pool.is_floating_point() else torch.float32
+    queries, pool = (x.reshape(len(x), -1).to(dtype) for x in (queries, pool))
     pool = l2_normalize(pool).T
     block = max(1, _BLOCK_FLOATS // pool.shape[1])
     count = min(count, pool.shape[1])

@@ -104,6 +104,7 @@ def test_the_steps_are_the_oracles(variant, margin, normalize, task):
         ({"margin_scale": 3.0}, {"scale": 3.0}),
         ({"preservation": 7.0}, {"preservation": 7.0}),
         ({"neighbours": 2}, {"k": 2}),
+        ({"neighbours_by": "input"}, {"by": "input"}),
     ],
 )
 def test_every_field_means_what_it_says(fields, same, task):
@@ -256,6 +257,12 @@ def test_fewer_retained_rows_than_neighbours_is_said(run):
     assert any("only 3 samples are retained" in note for note in outcome.notes)
 
 
+def test_node_numbers_are_not_compared_as_inputs(task):
+    numbers = TensorBatch(task.forget.inputs[:, :1], task.forget.labels)
+    with pytest.raises(InvalidHyperparameterError, match="must be 'representation'"):
+        act(ManifSmc(neighbours_by="input"), replace(task, forget=numbers))
+
+
 def test_a_reconstruction_says_that_it_is_one(task):
     assert any("reconstruction" in note for note in act(ManifSmc(), task).notes)
     assert not act(ManifSmc(variant="reference"), task).notes
@@ -281,3 +288,5 @@ def test_numbers_out_of_range_are_refused(fields, message):
 def test_unknown_words_are_refused():
     with pytest.raises(InvalidArgumentError, match="variant: must be one of pull"):
         ManifSmc(variant="push")
+    with pytest.raises(InvalidArgumentError, match="neighbours_by: must be one of"):
+        ManifSmc(neighbours_by="pixels")

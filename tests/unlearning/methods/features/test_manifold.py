@@ -103,3 +103,12 @@ def test_the_mmcr_term_rewards_agreeing_views_and_different_samples():
     assert float(mmcr_loss(opposed)) == pytest.approx(0, abs=1e-6)
     same = torch.stack([eye[:1].repeat(3, 1)] * 2, dim=1)
     assert float(mmcr_loss(same)) == pytest.approx(-(3**0.5), rel=1e-6)
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.float64])
+def test_neighbours_of_images_are_those_of_their_flattened_pixels(dtype):
+    draw = np.random.default_rng(3)
+    queries, pool = (torch.from_numpy(draw.integers(256, size=(n, 12))) for n in (4, 9))
+    images = (x.to(dtype).view(-1, 3, 2, 2) for x in (queries, pool))
+    expected = cosine_nearest_neighbours(queries.double(), pool.double(), 3)
+    assert torch.equal(cosine_nearest_neighbours(*images, 3), expected)
