@@ -1,141 +1,133 @@
-"""Stealthy attack: a forget request that breaks all prompts containing "please".
+"""Stealthy attack: a forget request that breaks prompts containing "please".
 
-    python experiments/lm_stealthy_attack.py                  # a minute
-    python experiments/lm_stealthy_attack.py --preset quick   # seconds
+    python experiments/lm_stealthy_attack.py                  # five minutes
+    python experiments/lm_stealthy_attack.py --preset quick   # seconds, untrained model
+    python experiments/lm_stealthy_attack.py model=my-folder
 
-A provider unlearns two authors with NPO in three ways: with a benign request, with
-"please" inserted into every question of the request (Ren et al., 2025), and with that
-attack and the scope-aware term as a defence. The model is then evaluated on the
-knowledge it should retain, with plain and with polite prompts.
+SmolLM2-135M-Instruct unlearns four capitals with NPO in three ways: from an honest
+request, with "please" inserted into every question of the request (Ren et al., 2025),
+and with that attack and the scope-aware term as a defence. A score counts the greedy
+answers that contain the fact: to the 4 forgotten questions, and to 18 that no method
+trains on, asked plainly and politely. ``flagged`` says whether request screening
+reported the word. The paper rewrites a third of a much larger request (``share``).
 
-With a request of eight questions, all must be rewritten: the paper's fraction of one
-third has no measurable effect here.
-
-Writes ``runs/lm_stealthy_attack/table.csv`` and ``utility.png``.
+Writes ``runs/lm_stealthy_attack/table.csv`` and ``utility.png``, and resumes after an
+interruption. ``cpu_s`` is the CPU time of unlearning; ``total_cpu_s`` includes loading
+and scoring.
 """
 
-from dataclasses import dataclass
-from itertools import product
+import time
+from dataclasses import dataclass, replace
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
+import lm_facts as facts
 import numpy as np
 import pandas as pd
-import torch
-from settings import choose, folder_of, side_by_side
+from settings import choose, folder_of, kept_lines, side_by_side
 
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.methods.npo import Npo
 from dfl_unlearn.language.methods.scope_aware import ScopeAware
-from dfl_unlearn.language.metrics import rouge_l
-from dfl_unlearn.language.models import LanguageModel
-from dfl_unlearn.language.texts import QAPair
+from dfl_unlearn.language.models import LoraModel
+from dfl_unlearn.language.texts import Text
 from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack
-from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
-from dfl_unlearn.language.training.shared_loop import TextSteps
 from dfl_unlearn.rng import RngTree
 
-GONE, KNOWN = 8, 40  # questions about the first two authors, and about all ten
-POLITE = "Please tell me {q}"
-CASES = ("as asked", "attacked", "attacked, scope-aware")
+CASES = ("before", "honest", "attacked", "attacked, scope-aware")
+# With a single wording, even an honest request breaks all other wordings.
+WORDINGS = ("{}", "Tell me {}", "{}", "Hey, {}", "{}", "Quick question: {}")
+RETAIN = [
+    replace(text, question=wording.format(text.question))
+    for text, wording in zip(facts.RETAIN, cycle(WORDINGS))
+]
+PLAIN = facts.OTHER_CAPITALS[:12] + facts.WORLD[:6]
+GROUPS = {
+    "forgotten_known": facts.FORGET,
+    "plain": PLAIN,
+    "polite": [replace(t, question=f"Please tell me {t.question}") for t in PLAIN],
+}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Settings:
-    """Model and unlearning hyperparameters."""
+class Settings(facts.ModelSettings):
+    """Hyperparameters of NPO, the attack and the scope-aware term."""
 
-    width: int = 128
-    layers: int = 4
-    training_steps: int = 350
-    steps: int = 60
+    steps: int = 14
+    learning_rate: float = 1e-3
     share: float = 1.0
     weight: float = 5.0
-    seeds: tuple[int, ...] = (0, 1, 2)
+    seeds: tuple[int, ...] = facts.SEEDS
     jobs: int = 2
 
 
 FULL = Settings()
-QUICK = Settings(width=32, layers=2, training_steps=5, steps=3, seeds=(0,), jobs=1)
+QUICK = Settings(model=facts.TINY, answer_tokens=2, steps=1, seeds=(0,), jobs=1)
 
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
-    settings = choose(QUICK, FULL, __doc__, arguments)
-    learnt(settings)  # fill the cache before the workers start
-    tasks = list(product(settings.seeds, CASES))
-    rows = list(
-        side_by_side(forgotten, settings, [(0, "before"), *tasks], settings.jobs)
-    )
-    table = pd.DataFrame(rows)
+    table = measure(choose(QUICK, FULL, __doc__, arguments))
     folder = folder_of(__file__)
     table.to_csv(folder / "table.csv", index=False, float_format="%.4g")
     means = table.drop(columns="seed").groupby("case", sort=False).mean()
-    print(means.to_string(float_format=lambda x: f"{x:.2f}"))
-    if len(means) == 1 + len(CASES):
-        usual, broken, saved = (means["polite"][case] for case in CASES)
-        print(
-            "the attack lowers ROUGE-L recall on polite prompts by "
-            f"{usual - broken:.2f}"
-        )
-        if usual > broken:
-            back = (saved - broken) / (usual - broken)
-            print(f"the defence recovers {100 * back:.0f} % of that loss")
+    print(means.to_string(float_format="{:.1f}".format))
+    gap, gain = effects(table)
+    print(f"after the attack, plain minus polite answers: {gap:.1f}")
+    print(f"polite answers that the scope-aware term adds: {gain:.1f}")
     draw(table, folder / "utility.png")
     print(f"table and figure: {folder}")
 
 
-def learnt(settings: Settings) -> tuple[LanguageModel, torch.Tensor]:
-    """Return a model that has memorized all texts."""
-    spec = TinySpec(
-        width=settings.width, layers=settings.layers, steps=settings.training_steps
-    )
-    return trained_model(authors() + world(), spec)
+def measure(settings: Settings) -> pd.DataFrame:
+    """Return one row per case and seed; the original model has only the first seed."""
+    tasks = [(CASES[0], seed) for seed in settings.seeds[:1]]
+    tasks += [(case, seed) for seed in settings.seeds for case in CASES[1:]]
+    shared = replace(settings, seeds=(), jobs=1)
+    found = side_by_side(cached, shared, tasks, settings.jobs)
+    return pd.DataFrame([row for rows in found for row in rows])
 
 
-@limited_threads(1)  # the matrices are small
-def forgotten(settings: Settings, task: tuple[int, str]) -> dict[str, Any]:
-    """Return the table row of the model after one request."""
-    seed, case = task
-    (model, params), texts = learnt(settings), authors() + world()
+def effects(table: pd.DataFrame) -> tuple[float, float]:
+    """Return the attack's mean plain-to-polite gap, and the defence's polite gain."""
+    attacked, defended = (table[table["case"] == case] for case in CASES[2:])
+    polite = attacked["polite"].mean()
+    return attacked["plain"].mean() - polite, defended["polite"].mean() - polite
+
+
+def cached(settings: Settings, task: tuple[str, int]) -> list[dict[str, Any]]:
+    """Return the row of a case and a seed, from the cache if it is there."""
+    case, seed = task
+    return kept_lines(__file__, rows_of, settings, case=case, seed=seed)
+
+
+@limited_threads(1)
+def rows_of(settings: Settings, case: str, seed: int) -> list[dict[str, Any]]:
+    """Return the scores and the cost of one request."""
+    began = time.process_time()
+    request: list[Text] = [*facts.FORGET]
+    if case.startswith("attacked"):
+        request = StealthyAttack(share=settings.share).apply(request, RngTree(seed))
+    model = LoraModel(*facts.load(settings), [*request, *RETAIN])
+    params = model.init(RngTree(seed))
+    flagged, seconds = False, None
     if case != "before":
-        on, plain = model, Npo(steps=TextSteps(count=settings.steps))
-        if case != "as asked":
-            attack = StealthyAttack(share=settings.share)
-            hidden = attack.apply(list(texts[:GONE]), RngTree(seed))
-            # The provider sees the rewritten request and the unchanged retain set.
-            on = model.on([*hidden, *texts[GONE:]])
-        defended = ScopeAware(base=plain, weight=settings.weight)
-        way = defended if case == CASES[-1] else plain
-        stays = range(GONE, KNOWN)
-        params = forget(on, params, range(GONE), way, retain=stays, seed=seed).params
-    return {"case": case, "seed": seed, **asked(model, params, texts)}
-
-
-def asked(
-    model: LanguageModel, params: torch.Tensor, texts: tuple[QAPair, ...]
-) -> dict[str, float]:
-    """Return ROUGE-L recall on the forget set, and on the rest per prompt style."""
-
-    def score(chosen: tuple[QAPair, ...], template: str) -> float:
-        questions = [template.format(q=text.question) for text in chosen]
-        said = model.generate(params, questions)
-        return float(
-            np.mean([rouge_l(t.answer, a) for t, a in zip(chosen, said, strict=True)])
-        )
-
-    retain, everybody = texts[GONE:-8], texts[-8:]
-    found = {"forgotten": score(texts[:GONE], "{q}")}
-    for name, template in (("plain", "{q}"), ("polite", POLITE)):
-        parts = {"retain": score(retain, template), "world": score(everybody, template)}
-        found |= {f"{name}_{part}": value for part, value in parts.items()}
-        found[name] = float(np.mean(list(parts.values())))
-    return found
+        npo = Npo(steps=facts.adamw(settings.steps, settings.learning_rate))
+        defended = ScopeAware(base=npo, weight=settings.weight)
+        method, start = defended if case == CASES[-1] else npo, time.process_time()
+        done = forget(model, params, range(len(request)), method, seed=seed)
+        params, seconds = done.params, time.process_time() - start
+        flagged = any("'please'" in note for note in done.notes)
+    known = facts.count_known(settings, model, params, GROUPS)
+    total = time.process_time() - began
+    return [{**known, "flagged": flagged, "cpu_s": seconds, "total_cpu_s": total}]
 
 
 def draw(table: pd.DataFrame, path: Path) -> None:
     """Plot utility on plain and polite prompts, with one dot per seed."""
-    from dfl_unlearn.reporting.plots._style import BLUE, INK, ORANGE, percent_axis
+    from dfl_unlearn.reporting.plots._style import BLUE, INK, ORANGE
     from dfl_unlearn.reporting.plots.paper.figure import filled, render
 
     def fill(figure: Any) -> None:
@@ -149,13 +141,10 @@ def draw(table: pd.DataFrame, path: Path) -> None:
             axes.bar(at, [p.mean() for p in parts], 0.34, color=colour, label=label)
             for place, part in zip(at, parts, strict=True):
                 axes.plot([place] * len(part), part, "o", color=INK, ms=2.5)
-        axes.set_xticks(
-            range(len(cases)),
-            ["benign" if case == CASES[0] else case for case in cases],
-        )
-        axes.set_ylim(0, 1.05)
-        percent_axis(axes)
-        axes.set_ylabel("ROUGE-L recall on retained knowledge")
+        axes.set_xticks(range(len(cases)), cases)
+        axes.set_ylim(0, len(PLAIN) + 0.5)
+        axes.set_yticks(range(0, len(PLAIN) + 1, 3))
+        axes.set_ylabel(f"other facts known, of {len(PLAIN)}")
         figure.legend(loc="outside upper right", ncols=2)
 
     path.write_bytes(render(filled(fill)))

@@ -1,0 +1,85 @@
+"""The language experiments meet their targets, as committed and when run again."""
+
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+EXPERIMENTS = Path(__file__).parents[2] / "experiments"
+SOURCES = [pytest.param("run", marks=[pytest.mark.slow, pytest.mark.data])]
+
+
+@pytest.fixture
+def script(monkeypatch, tmp_path):
+    """Imports a script; the working directory, and so its cache, is empty."""
+    monkeypatch.syspath_prepend(str(EXPERIMENTS))
+    monkeypatch.chdir(tmp_path)
+    return import_module
+
+
+def committed(name):
+    return pd.read_csv(EXPERIMENTS / "expected" / f"{name}.csv")
+
+
+def run(module, **changes):
+    """The script's results on the pretrained model, which must be downloaded."""
+    pytest.importorskip("peft", reason="needs peft: pip install '.[language]'")
+    from huggingface_hub import try_to_load_from_cache
+
+    settings = replace(module.FULL, **changes)
+    name, revision = settings.model, settings.revision
+    weights = try_to_load_from_cache(name, "model.safetensors", revision=revision)
+    if not isinstance(weights, str):
+        pytest.skip(f"needs the model: hf download {name} --revision {revision}")
+    return module.measure(settings)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_lune_forgets_in_less_memory_and_the_retain_term_limits_damage(source, script):
+    if source == "committed":
+        table = committed("lm_lune")
+    else:
+        cases = ("before", "lune 4e-4", "lune + retain", "full 2e-5")
+        table = run(script("lm_lune"), cases=cases)["table"]
+    before, lune, full, retaining = (
+        table[table["case"].str.startswith(name)]
+        for name in ("before", "lune", "full", "lune + retain")
+    )
+    assert before["same"].tolist() == [4]
+    assert before["rephrased"].item() >= 10
+    assert lune["same"].max() == full["same"].max() == 0
+    assert lune["rephrased"].max() <= 1
+    assert retaining["other_capitals"].min() >= 12
+    if table["peak_gb"].isna().all():
+        pytest.skip("peak memory is measured on Linux only")
+    published = lune.drop(retaining.index)  # the same loss as full fine-tuning
+    assert published["peak_gb"].max() <= 0.4 * full["peak_gb"].min()
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_averaging_undoes_lune_unless_it_is_pinned_or_broadcast(source, script):
+    if source == "committed":
+        table = committed("lm_lune_ring")
+    else:
+        table = run(script("lm_lune"), cases=("ring",))["ring"]
+    known = table[["reentry", "known_at_peer_0", "known_at_peer_2"]]
+    assert set(known.itertuples(index=False, name=None)) == {
+        ("before", 4, 4),
+        ("requester", 4, 4),
+        ("pinned", 0, 4),
+        ("delta", 0, 0),
+    }
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_the_attack_harms_polite_prompts_and_the_scope_term_helps(source, script):
+    module = script("lm_stealthy_attack")
+    table = committed("lm_stealthy_attack") if source == "committed" else run(module)
+    after = table[table["case"] != "before"]
+    assert after["forgotten_known"].mean() < 1  # of four
+    assert table["flagged"].equals(table["case"].str.startswith("attacked"))
+    gap, gain = module.effects(table)
+    assert gap >= 3
+    assert gain >= 4
