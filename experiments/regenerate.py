@@ -101,7 +101,6 @@ JOBS = (
     ),
     job("influence_spread", "table.csv"),
     job("lm_reinfection", "table.csv", "known.png"),
-    job("lm_stealthy_attack", "table.csv", "utility.png"),
     job("lm_tofu_tiny", "table.csv"),
     job("mnist_forgetting", "table.csv"),
     job("one_shot", "convex=convex.csv", "networks=networks.csv", "one_shot.png"),
