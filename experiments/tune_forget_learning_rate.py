@@ -51,6 +51,7 @@ KNOBS: Mapping[str, tuple[tuple[str, ...], tuple[float, ...]]] = {
     "gradient-ascent": (RATE, (3e-3, 0.01, 0.03)),
     "influence-unlearning": (("scale",), (0.3, 1.0, 3.0, 10.0, 20.0)),
     "l1-sparse": (RATE, (0.03, 0.1, 0.2, 0.4)),
+    "manif-centroid": (RATE, (5e-4, 1e-3, 3e-3, 0.01)),
     "manif-smc": (RATE, (5e-4, 1e-3, 3e-3, 0.01)),
     "neg-grad-plus": (("beta",), (0.9, 0.97, 0.99)),
     "random-label": (("forget_learning_rate",), (0.01, 0.03, 0.1)),

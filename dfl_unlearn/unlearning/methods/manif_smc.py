@@ -56,7 +56,9 @@ from dfl_unlearn.unlearning.methods.mode_connectivity import (
     quadratic_bezier_point,
 )
 from dfl_unlearn.unlearning.methods.representation_geometry import (
+    apply_in_chunks,
     cosine_nearest_neighbours,
+    has_comparable_inputs,
     l2_normalize,
     squared_distance,
     triplet_gap,
@@ -73,7 +75,6 @@ from dfl_unlearn.unlearning.single_model.interface import (
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
-_CHUNK_ROWS = 1024  # samples per forward pass without gradients
 _POSITIVES = 16  # random stream of p_u; smaller numbers are batch orders
 
 Embed = Callable[[Tensor], Tensor]
@@ -195,8 +196,8 @@ class ManifSmc:
         if same is not None:
             return same
         assert task.forget is not None
-        numbers = task.model.reads_texts or task.forget.inputs.shape[1:].numel() == 1
-        if self.neighbours_by == "input" and numbers:
+        comparable = has_comparable_inputs(task.model, task.forget.inputs)
+        if self.neighbours_by == "input" and not comparable:
             raise InvalidHyperparameterError(
                 "neighbours_by: must be 'representation' for tokens, nodes and inputs "
                 "of one number, got 'input'; their cosine similarity is meaningless"
@@ -228,8 +229,8 @@ class _ManifSmcRun:
         self.gone = task.forget.inputs
         self.kept = task.retain
         before = self.embed(task.params)
-        gone = _apply_in_chunks(before, self.gone)
-        self.kept_before = _apply_in_chunks(before, self.kept.inputs)
+        gone = apply_in_chunks(before, self.gone)
+        self.kept_before = apply_in_chunks(before, self.kept.inputs)
         keys = (gone, self.kept_before)
         if method.neighbours_by == "input":
             keys = (self.gone, self.kept.inputs)
@@ -264,8 +265,8 @@ class _ManifSmcRun:
             logits = self.task.model.predict(self.task.params, inputs)
             return F.one_hot(logits.argmax(-1), self.task.num_classes).to(gone)
 
-        mine = _apply_in_chunks(classes, self.gone)
-        others = _apply_in_chunks(classes, self.kept.inputs)
+        mine = apply_in_chunks(classes, self.gone)
+        others = apply_in_chunks(classes, self.kept.inputs)
         sums = mine.T @ gone + others.T @ self.kept_before
         counts = mine.sum(0) + others.sum(0)
         return mine @ (sums / counts.clamp(min=1)[:, None])
@@ -384,9 +385,3 @@ class _ManifSmcRun:
         )
         self.margin_gradients += self.work.sample_gradients - before
         return quadratic_bezier_point(current, control, self.task.params, method.t)
-
-
-@torch.no_grad()
-def _apply_in_chunks(function: Embed, inputs: Tensor) -> Tensor:
-    """Apply a function to the inputs in chunks, without gradients."""
-    return torch.cat([function(rows) for rows in inputs.split(_CHUNK_ROWS)])

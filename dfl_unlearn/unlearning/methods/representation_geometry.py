@@ -3,10 +3,26 @@
 All distances are squared Euclidean ones, summed over dimensions.
 """
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor
 
+from dfl_unlearn.models.flat import FlatModel
+
+_CHUNK_ROWS = 1024  # samples per forward pass without gradients
 _BLOCK_FLOATS = 2**24  # similarities of one block of queries: 64 MB in float32
+
+
+@torch.no_grad()
+def apply_in_chunks(function: Callable[[Tensor], Tensor], inputs: Tensor) -> Tensor:
+    """Apply a function to the inputs in chunks, without gradients."""
+    return torch.cat([function(rows) for rows in inputs.split(_CHUNK_ROWS)])
+
+
+def has_comparable_inputs(model: FlatModel, inputs: Tensor) -> bool:
+    """Return whether cosine similarity suits the inputs; not for tokens or nodes."""
+    return not model.reads_texts and inputs.shape[1:].numel() > 1
 
 
 def l2_normalize(z: Tensor) -> Tensor:
