@@ -96,7 +96,8 @@ class CachedTower:
     def _encode(self, image: Tensor) -> Tensor:
         """Return the features of one image, shape ``(1, patches, width)``."""
         tower = self._tower
-        digest = sha256(image.cpu().contiguous().view(torch.uint8).numpy()).digest()
+        values = image.cpu().contiguous().view(torch.uint8)
+        digest = sha256(values.numpy().tobytes()).digest()
         dtype = next(b.dtype for b in tower.buffers() if b.is_floating_point())
         # The number of threads affects the last bits.
         key = digest, image.shape, image.device, dtype, torch.get_num_threads()
