@@ -511,8 +511,8 @@ class ExecutionConfig:
         stall_timeout_s: Seconds without any finished block after which the run ends.
         max_wall_s: Seconds after which training stops with a checkpoint; None sets no
             limit.
-        ray_address: ``host:port`` of a running Ray cluster to join; None starts Ray on
-            this machine.
+        ray_address: ``host:port`` of a running Ray cluster to join. None means
+            ``RAY_ADDRESS`` if ``ray_allow_remote`` is set, or else Ray on this machine.
         ray_allow_remote: Permission to send code and data to other machines. Required
             to join any cluster, even one on this machine.
         progress: Whether to show the progress of work that takes over two seconds.
@@ -560,11 +560,12 @@ class ExecutionConfig:
         validate.number(stall_timeout_s=self.stall_timeout_s, above=0)
         validate.of_type(bool, ray_allow_remote=self.ray_allow_remote)
         if self.ray_address is not None:
-            _check_ray_address(self.ray_address, self.engine)
+            check_ray_address(self.ray_address, self.engine)
         validate.of_type(bool, progress=self.progress, allow_large=self.allow_large)
 
 
-def _check_ray_address(address: str, engine: str) -> None:
+def check_ray_address(address: str, engine: str = "ray") -> None:
+    """Reject an address that is not ``host:port``, or that the engine cannot use."""
     validate.of_type(str, ray_address=address)
     if engine == "inline":
         raise InvalidArgumentError(

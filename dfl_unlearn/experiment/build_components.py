@@ -1,9 +1,10 @@
 """Construction and validation of an experiment's topology, data, model and requests."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
+from functools import partial
 
 from dfl_unlearn.data.extractors.with_features import replace_with_features
 from dfl_unlearn.data.forget import ForgetRequest
@@ -22,7 +23,13 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.events import check_events
-from dfl_unlearn.experiment.python_objects import OBJECT, held_object
+from dfl_unlearn.experiment.python_objects import (
+    LOADED_DATA,
+    LOADED_TOPOLOGY,
+    OBJECT,
+    held_object,
+    held_or_none,
+)
 from dfl_unlearn.experiment.schema import TopologySection
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
@@ -76,6 +83,22 @@ def build_parts(
             **experiment.model.fields,
         )
     return topology, data, model
+
+
+def input_loaders(
+    experiment: Experiment, max_graph_mb: int | None, occasion: str
+) -> Iterator[tuple[str, str, Callable[[], object]]]:
+    """Yield name, cache key and loader of each input that may come from files.
+
+    A process that is ``holding`` the loaded inputs by these names reads no such file.
+    """
+    section = experiment.topology
+    topology = _build_topology(section, max_graph_mb, occasion)
+    if section.use != OBJECT and section.use not in topologies:
+        yield LOADED_TOPOLOGY, repr(section), lambda: topology
+    if experiment.data.use != OBJECT:
+        key = repr((experiment.data, experiment.seed, experiment.events, topology.n))
+        yield LOADED_DATA, key, partial(_load_data, experiment, topology.n)
 
 
 def check_requests(
@@ -140,6 +163,9 @@ def _with_backdoor_and_features(experiment: Experiment, data: PeerData) -> PeerD
 
 
 def _load_data(experiment: Experiment, initial: int) -> PeerData:
+    loaded: PeerData | None = held_or_none(LOADED_DATA)
+    if loaded is not None:
+        return loaded
     peers = initial + sum(event.join is not None for event in experiment.events)
     source = experiment.data
     if source.use == OBJECT:
@@ -168,6 +194,9 @@ def _build_topology(
 ) -> Topology:
     if section.use == OBJECT:
         return as_topology(held_object("topology", section))
+    loaded: Topology | None = held_or_none(LOADED_TOPOLOGY)
+    if loaded is not None:
+        return loaded
     key = occasion, repr(section)
     if (known := _last_network.get(key)) is not None:
         return known

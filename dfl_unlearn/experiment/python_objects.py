@@ -17,6 +17,8 @@ from dfl_unlearn.experiment.schema import Section
 
 OBJECT = "object"
 SECTIONS = ("topology", "data", "model")
+# Keys of inputs that a driver has loaded for a node, which lacks their files.
+LOADED_DATA, LOADED_TOPOLOGY = "loaded data", "loaded topology"
 
 _HELD: ContextVar[Mapping[str, Any]] = ContextVar("_HELD")
 
@@ -46,6 +48,17 @@ def held_object(kind: str, section: Section) -> Any:
             f"{kind}: must be the Python object {validate.safe_repr(name)}, got none, "
             "since objects are not stored; run the program that made this sweep again"
         ) from None
+
+
+def held_or_none(key: str) -> Any:
+    """Return the object that is held under a key, or None."""
+    return _HELD.get({}).get(key)
+
+
+def holds_inputs(experiment: Experiment) -> bool:
+    """Return whether an experiment's inputs are objects, or were loaded elsewhere."""
+    loaded = bool(_HELD.get({}).keys() & {LOADED_DATA, LOADED_TOPOLOGY})
+    return loaded or bool(object_keys(experiment))
 
 
 def object_keys(experiment: Experiment) -> list[str]:

@@ -39,7 +39,7 @@ from dfl_unlearn.experiment.config_files import (
 )
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.events import apply_events, steps_taken
-from dfl_unlearn.experiment.python_objects import object_keys
+from dfl_unlearn.experiment.python_objects import holds_inputs
 from dfl_unlearn.experiment.run_unlearning import (
     Refusal,
     try_protocols_on_requests,
@@ -158,7 +158,7 @@ def resume_experiment(
     if execution is not None:
         experiment = replace(experiment, execution=execution)
     with _experiment_phase(experiment):
-        if run_folder.path("manifest.json").is_file() and not object_keys(experiment):
+        if run_folder.path("manifest.json").is_file() and not holds_inputs(experiment):
             # The input files may have changed; ``resume`` validates the stored run.
             plan = TrainingPlan(
                 *read_topology_data_model(run_folder.root), experiment.training
@@ -281,7 +281,7 @@ def _train_or_resume(
     callbacks = _build_callbacks(experiment, folder)
     if folder.path("manifest.json").is_file():
         tell("resuming the run in the folder")
-        given = bool(object_keys(experiment))
+        given = holds_inputs(experiment)
         return resume(
             folder.root,
             data=data if given else None,

@@ -102,7 +102,7 @@ class _DeferredFlush:
             return
         self._until, marker = None, _marker_path(self.folder)
         try:
-            _flush_tree(self.folder)
+            flush_tree(self.folder)
         except OSError:  # a retried flush may report success without writing
             with suppress(OSError):
                 os.truncate(marker, 0)
@@ -123,7 +123,7 @@ def _write_unflushed_marker(folder: Path) -> bool:
     return True
 
 
-def _flush_tree(folder: Path) -> None:
+def flush_tree(folder: Path) -> None:
     """Flush a folder recursively, starting many writes before waiting for any."""
     tree = list(os.walk(folder))
     files = [f"{home}/{name}" for home, _, names in tree for name in names]

@@ -11,7 +11,15 @@ import typer
 from dfl_unlearn._core.graceful_shutdown import StoppedError
 from dfl_unlearn._core.validate import identifier, one_of, safe_repr
 from dfl_unlearn.cli.commands.sweep import parse_seeds
-from dfl_unlearn.cli.options import AsJson, Debug, Quiet, Runs, set_common_options
+from dfl_unlearn.cli.options import (
+    AsJson,
+    Debug,
+    Quiet,
+    RayAddress,
+    RayAllowRemote,
+    Runs,
+    set_common_options,
+)
 from dfl_unlearn.cli.output import (
     common,
     display_path,
@@ -79,6 +87,8 @@ def benchmark(
         str,
         typer.Option(metavar="processes|ray", help="Backend that runs the cases."),
     ] = "processes",
+    ray_address: RayAddress = None,
+    ray_allow_remote: RayAllowRemote = False,
     runs: Runs = None,
     as_json: AsJson = False,
     quiet: Quiet = False,
@@ -92,7 +102,6 @@ def benchmark(
     fails, the command exits with the code of the first failure.
     """
     from dfl_unlearn._core.files.config_file import parse_override, read_config_file
-    from dfl_unlearn.engine.available_resources import default_worker_count
     from dfl_unlearn.experiment import override
     from dfl_unlearn.experiment.sweeps import failed_cases
     from dfl_unlearn.experiment.sweeps.benchmark import benchmark as run_benchmark
@@ -133,7 +142,7 @@ def benchmark(
         arguments["metrics"] = metrics.split(",")
     arguments |= {"peers": peers, "engine": engine, "progress": not common.quiet}
     folder = runs_root(common.runs) / name
-    jobs = default_worker_count() if jobs is None else jobs
+    arguments |= {"ray_address": ray_address, "ray_allow_remote": ray_allow_remote}
     try:
         result = run_benchmark(**arguments, folder=folder, jobs=jobs)
     except StoppedError as stop:

@@ -17,6 +17,8 @@ from dfl_unlearn.cli.options import (
     Large,
     MaxGraph,
     Quiet,
+    RayAddress,
+    RayAllowRemote,
     Runs,
     set_common_options,
 )
@@ -29,7 +31,7 @@ from dfl_unlearn.cli.output import (
     print_info,
     print_results_path,
 )
-from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.errors import InvalidArgumentError, ResourceError
 
 if TYPE_CHECKING:
     from dfl_unlearn.experiment.sweeps import Sweep
@@ -97,6 +99,8 @@ def sweep(
             help="Train every case separately, even if their training is identical.",
         ),
     ] = False,
+    ray_address: RayAddress = None,
+    ray_allow_remote: RayAllowRemote = False,
     allow_large: Large = False,
     max_graph_mb: MaxGraph = None,
     runs: Runs = None,
@@ -131,6 +135,8 @@ def sweep(
         engine=engine,
         max_graph_mb=max_graph_mb,
         share=not no_share,
+        ray_address=ray_address,
+        ray_allow_remote=ray_allow_remote,
     )
 
 
@@ -199,12 +205,13 @@ def run_and_print_sweep(
     engine: str,
     max_graph_mb: int | None,
     share: bool = True,
+    ray_address: str | None = None,
+    ray_allow_remote: bool = False,
 ) -> None:
     """Run a sweep in its folder and print the result.
 
     ``jobs`` defaults to one per core, and the graph file limit ``max_graph_mb`` to 256.
     """
-    from dfl_unlearn.engine.available_resources import default_worker_count
     from dfl_unlearn.experiment.sweeps import failed_cases, run_sweep
     from dfl_unlearn.reporting.results.sweep_view import SweepView
     from dfl_unlearn.simulation.folder.run_folder import runs_root
@@ -217,12 +224,14 @@ def run_and_print_sweep(
         run_sweep(
             sweep,
             folder,
-            default_worker_count() if jobs is None else jobs,
+            jobs,
             retry_failed=retry_failed,
             progress=not common.quiet,
             engine=how,
             max_graph_mb=max_graph_mb,
             share=share,
+            ray_address=ray_address,
+            ray_allow_remote=ray_allow_remote,
         )
     except StoppedError as stop:
         message = f"{stop}; completed cases are saved, repeat the command to resume"
@@ -248,6 +257,9 @@ def run_and_print_sweep(
     if failed:
         print_error("try again with: --retry-failed")
         sys.exit(failed[0].exit_code)
+    if missing := sum(case.status != "done" for case in view.cases):
+        print_error(f"{missing} cases are missing; repeat the command to run them")
+        sys.exit(ResourceError.exit_code)
 
 
 def _sweep_json(

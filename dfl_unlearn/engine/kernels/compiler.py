@@ -27,6 +27,11 @@ IN_C = ("compiled", "recurrent", "attention")
 
 _SOURCE = Path(__file__).with_name("c") / "steps.c"
 _CHECK_BYTES = 32
+# Processor flags that a compiler uses; others depend on microcode and hypervisor.
+_INSTRUCTIONS = (
+    *("sse", "ssse", "avx", "fma", "f16c", "bmi", "amx", "abm", "adx", "movbe", "gfni"),
+    *("asimd", "sve", "atomics"),
+)
 
 
 class BuiltLibrary(NamedTuple):
@@ -137,11 +142,12 @@ def reuse_prebuilt_libraries(libraries: Mapping[str, BuiltLibrary]) -> None:
 
 
 def _machine() -> str:
-    """Return the CPU flags and libc version, if Linux reports them."""
+    """Return the instruction sets and libc version, if Linux reports them."""
     with suppress(OSError), Path("/proc/cpuinfo").open(encoding="utf-8") as lines:
         for line in lines:
             if line.startswith(("flags", "Features")):
-                return f"{line} {platform.libc_ver()}"
+                used = [flag for flag in line.split() if flag.startswith(_INSTRUCTIONS)]
+                return " ".join([*used, *platform.libc_ver()])
     return ""
 
 

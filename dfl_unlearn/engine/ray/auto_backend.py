@@ -41,7 +41,9 @@ class Auto:
         """Create the backend."""
         most = default_worker_count()
         wanted = execution.workers if execution.workers > 1 else most
-        self._execution = replace(execution, workers=min(wanted, most))
+        on_cluster = execution.ray_address is not None or execution.ray_allow_remote
+        workers = wanted if on_cluster else min(wanted, most)
+        self._execution = replace(execution, workers=workers)
         self._now: Inline | RayBackend = Inline()
         self._seconds: list[float] = []
 

@@ -36,6 +36,7 @@ from dfl_unlearn.engine.failures.round_faults import (
     stale_slot_names,
 )
 from dfl_unlearn.engine.kernels.compiler import built_libraries
+from dfl_unlearn.engine.machine_facts import describe_machine
 from dfl_unlearn.engine.ray.block_assignment import (
     assign_blocks_to_workers,
     block_bytes,
@@ -45,6 +46,7 @@ from dfl_unlearn.engine.ray.fault_hook import read_injected_faults
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.engine.ray.worker import StateKey, shard_data_digest
 from dfl_unlearn.engine.ray.worker_pool import (
+    ClusterShrankError,
     WorkerPool,
     WorkerStallError,
     inner_error,
@@ -244,6 +246,16 @@ class RayBackend:
                 if not self._fresh:
                     self._restore_workers()
                 return action()
+            except ClusterShrankError as shrank:
+                _log.warning(
+                    "round %d: the cluster lost CPUs; continuing with %d instead of %d "
+                    "workers",
+                    self._current_round,
+                    shrank.workers,
+                    len(self._cut),
+                )
+                self._redistribute_blocks(shrank.workers)
+                continue
             except WorkerStallError as silence:
                 self._fresh = False
                 raise StalledError(self._stall_message(silence.waiting)) from None
@@ -291,7 +303,8 @@ class RayBackend:
         raise ResourceError(
             f"{where}: the workers of blocks {format_blocks(blocks)} died {times} "
             f"times, the last with {type(cause).__name__}; the machine may be short of "
-            "memory: use fewer workers, smaller block_peers or engine='inline'"
+            "memory: use fewer workers, smaller block_peers or engine='inline'. On a "
+            "cluster, all nodes need the driver's version of dfl_unlearn"
         ) from cause
 
     def _stall_message(self, waiting: Sequence[int]) -> str:
@@ -368,6 +381,8 @@ class RayBackend:
     def _provision_worker(self, s: int, ready: str) -> None:
         """Send a new worker its peers' data and the training settings."""
         config, actor = self._setup.config, self._crew.actors[s]
+        driver = describe_machine(with_compiler=False)
+        self._crew.ask({s: actor.check_machine.remote(driver)})
         part = self._data.part(self._cut[s], config.block_peers)
         inputs, labels = part.inputs.numpy(), part.labels.numpy()
         for name, column in (("inputs", inputs), ("labels", labels)):

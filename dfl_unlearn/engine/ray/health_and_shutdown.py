@@ -2,6 +2,7 @@
 
 import contextlib
 import gc
+import logging
 import socket
 import threading
 import time
@@ -14,6 +15,8 @@ import psutil
 
 from dfl_unlearn.errors import ResourceError
 
+_log = logging.getLogger(__name__)
+
 _LOOKS = 1.0  # seconds between checks of Ray's own processes
 _KNOCKS = 5.0  # seconds between connection attempts to a remote head
 _MISSED = 3  # consecutive failed attempts after which it counts as dead
@@ -25,7 +28,8 @@ class RaySession:
 
     Attributes:
         ray: The ``ray`` module.
-        cpus: Maximum number of workers.
+        cpus: Maximum number of workers, unless Ray is a cluster.
+        cluster: Whether workers may be on other machines, which can come and go.
         ours: Whether this program started Ray and therefore shuts all of it down.
         joined: Address of the cluster that was joined, or None.
         idle: (threads, worker) pairs left by earlier runs for reuse.
@@ -38,10 +42,11 @@ class RaySession:
         cpus: int,
         ours: bool,
         joined: str | None = None,
+        cluster: bool = False,
         started: Iterable[int] = (),
     ) -> None:
         """Find the Ray processes to monitor; ``started`` end with the session."""
-        self.joined = joined
+        self.joined, self.cluster = joined, cluster
         self.ray, self.cpus, self.ours = ray, cpus, ours
         self.idle: list[tuple[int, Any]] = []
         context = ray.get_runtime_context()
@@ -69,6 +74,22 @@ class RaySession:
                 "replaced. It was not ended by this program: the machine may be short "
                 "of memory. Start again, with fewer workers or engine='inline'"
             )
+
+    def count(self, resource: str) -> int:
+        """Return how much of a resource, such as ``CPU``, the living nodes have."""
+        return int(self.ray.cluster_resources().get(resource, 0))
+
+    def warn_unless_available(self, **wanted: int) -> None:
+        """Say that work must wait for nodes; only a request makes a cluster grow."""
+        for resource, amount in wanted.items():
+            if self.count(resource) < amount:
+                _log.warning(
+                    "the Ray cluster has %d of the %d %ss needed; waiting for it to "
+                    "grow. If it does not autoscale, add nodes or ask for less",
+                    self.count(resource),
+                    amount,
+                    resource,
+                )
 
     def is_alive(self) -> bool:
         """Return whether Ray is still usable."""

@@ -26,6 +26,7 @@ from dfl_unlearn._core.dependencies import import_library, require_posix
 from dfl_unlearn._core.files.temp_folder import make_socket_folder
 from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn.engine.available_resources import available_memory
+from dfl_unlearn.engine.config import check_ray_address
 from dfl_unlearn.engine.ray.env_var_isolation import (
     has_token_in_env,
     loopback_only,
@@ -38,6 +39,7 @@ from dfl_unlearn.engine.ray.health_and_shutdown import (
     end_leftover_processes,
     ignore_leak_warnings,
 )
+from dfl_unlearn.engine.ray.user_modules import user_runtime_env
 from dfl_unlearn.errors import (
     InsecureRayError,
     RayVersionError,
@@ -86,14 +88,15 @@ def ray_session(
 
     Args:
         cpus: Maximum number of workers.
-        address: ``host:port`` of a cluster to join; None starts Ray on this machine.
+        address: ``host:port`` of a cluster to join. None means ``RAY_ADDRESS``, which
+            a Ray job sets, if ``allow_remote`` is given, or else Ray on this machine.
         allow_remote: Whether other machines may take part. Required to join a cluster,
             even one on this machine, since its other members can run code as the user.
             Sockets outside loopback then only cause a warning.
     """
     require_posix("engine", "use the engine 'inline'")
     if _open:
-        if cpus > _open[-1].cpus:
+        if cpus > _open[-1].cpus and not _open[-1].cluster:
             raise ResourceError(
                 f"workers: must be <= {_open[-1].cpus}, for which this Ray session was "
                 f"started, got {cpus}; use fewer or open it with ray_session({cpus})"
@@ -105,6 +108,7 @@ def ray_session(
             )
         yield _open[-1]
         return
+    address = address or _inherited_address(allow_remote=allow_remote)
     with _environment_context(address, allow_remote=allow_remote):
         home = None
         if address is None:
@@ -121,6 +125,21 @@ def ray_session(
         finally:
             atexit.unregister(_clean_up)
             _clean_up(home)
+
+
+def _inherited_address(*, allow_remote: bool) -> str | None:
+    """Return ``RAY_ADDRESS`` if it may be joined, and has not been joined already."""
+    address = os.environ.get("RAY_ADDRESS")
+    if not address or (sys.modules.get("ray") and _initialized(sys.modules["ray"])):
+        return None
+    if not allow_remote:
+        _log.warning(
+            "RAY_ADDRESS is ignored, and Ray starts on this machine; "
+            "ray_allow_remote=True (--ray-allow-remote) joins that cluster"
+        )
+        return None
+    check_ray_address(address)
+    return address
 
 
 def _clean_up(home: Path | None) -> None:
@@ -170,7 +189,8 @@ def _start_session(cpus: int, home: Path, *, allow_remote: bool) -> RaySession:
     if _initialized(ray):
         _log.warning("Ray was started by this program before; it is used as it is")
         _require_loopback_sockets(set(), allow_remote=allow_remote)
-        return RaySession(ray, cpus=_available_cpus(ray, cpus), ours=False)
+        cpus = cpus if allow_remote else _available_cpus(ray, cpus)
+        return RaySession(ray, cpus=cpus, ours=False, cluster=allow_remote)
     surroundings = nullcontext if allow_remote else partial(loopback_only, ray)
     others = set(psutil.Process().children())
     with surroundings(), without_dashboard(ray):
@@ -248,18 +268,18 @@ def _join_cluster(address: str, cpus: int, *, allow_remote: bool) -> RaySession:
     )
     try:
         with _preserve_sigterm_handler():
-            ray.init(address=address, log_to_driver=False, configure_logging=False)
+            ray.init(
+                address=address,
+                runtime_env=user_runtime_env(),
+                log_to_driver=False,
+                configure_logging=False,
+            )
     except (ConnectionError, RuntimeError, ray.exceptions.RayError) as error:
         raise ResourceError(
-            f"ray_address: no Ray could be joined at {address}: {_first_line(error)}"
+            f"ray_address: no Ray could be joined at {address}: {_first_line(error)}; "
+            "run this program on a node of that cluster, or as a Ray job"
         ) from error
-    try:
-        return RaySession(
-            ray, cpus=_available_cpus(ray, cpus), ours=False, joined=address
-        )
-    except ResourceError:
-        ray.shutdown()
-        raise
+    return RaySession(ray, cpus=cpus, ours=False, joined=address, cluster=True)
 
 
 def _first_line(error: Exception) -> str:
@@ -315,7 +335,7 @@ def _has_token() -> bool:
 def _check_asks_for_token(address: str) -> None:
     """Check that the cluster's head rejects a request without a token."""
     grpc = import_library("grpc", "joining a Ray cluster", requirement="grpcio")
-    with grpc.insecure_channel(address) as channel:
+    with _open_channel(grpc, address) as channel:
         ask = channel.unary_unary("/ray.rpc.NodeInfoGcsService/CheckAlive")
         try:
             ask(b"", timeout=10)
@@ -330,6 +350,29 @@ def _check_asks_for_token(address: str) -> None:
         f"ray_address: the cluster at {address} answers without a token, so anyone who "
         "reaches it can run code; start it with RAY_AUTH_MODE=token"
     )
+
+
+def _open_channel(grpc: Any, address: str) -> Any:
+    """Open a channel with Ray's settings for TLS and proxies, but without its token."""
+
+    def is_set(name: str) -> bool:
+        return os.environ.get(name, "0").lower() in ("1", "true")
+
+    def read(name: str) -> bytes:
+        try:
+            return Path(os.environ.get(name, "")).read_bytes()
+        except OSError as error:
+            raise ResourceError(
+                f"{name}: must be a readable file when RAY_USE_TLS is set, got "
+                f"{os.environ.get(name)!r}; set it as on the cluster's nodes"
+            ) from error
+
+    options = [("grpc.enable_http_proxy", int(is_set("RAY_grpc_enable_http_proxy")))]
+    if not is_set("RAY_USE_TLS"):
+        return grpc.insecure_channel(address, options=options)
+    files = ("RAY_TLS_CA_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_SERVER_CERT")
+    credentials = grpc.ssl_channel_credentials(*map(read, files))
+    return grpc.secure_channel(address, credentials, options=options)
 
 
 @contextmanager

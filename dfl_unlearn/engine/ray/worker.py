@@ -6,7 +6,6 @@ instead of computing from the wrong state.
 """
 
 import os
-import platform
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import sha256
@@ -22,9 +21,10 @@ from dfl_unlearn.engine.failures.round_faults import ShardFaults
 from dfl_unlearn.engine.kernels.compiler import (
     IN_C,
     BuiltLibrary,
-    is_library_available,
+    load_library,
     reuse_prebuilt_libraries,
 )
+from dfl_unlearn.engine.machine_facts import check_matches_driver
 from dfl_unlearn.engine.ray.fault_hook import (
     DiesWhenPickled,
     InjectedFaults,
@@ -32,7 +32,7 @@ from dfl_unlearn.engine.ray.fault_hook import (
 )
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks
-from dfl_unlearn.errors import DependencyError, StaleStateError, StoreCorruptError
+from dfl_unlearn.errors import StaleStateError, StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 
@@ -71,6 +71,10 @@ class Worker:
         """Return the process id and BLAS details, for the manifest."""
         return {"pid": os.getpid(), "blas": blas_report()}
 
+    def check_machine(self, driver: Mapping[str, str]) -> None:
+        """Refuse to work on a machine that would give other results than the driver."""
+        check_matches_driver(driver)
+
     def ready(self) -> tuple[int, str | None]:
         """Return the process id and the id of the run and blocks held, if any."""
         return os.getpid(), self._ready
@@ -102,13 +106,8 @@ class Worker:
     ) -> None:
         """Set up local training on the received data."""
         reuse_prebuilt_libraries(libraries)
-        if config.kernel in IN_C and not is_library_available(config.dtype):
-            raise DependencyError(
-                f"kernel: {config.kernel!r} needs a C compiler on machines that differ "
-                f"from the driver's, got none that works on {platform.node()!r}; "
-                "install one there, or begin the run with the environment variable "
-                "CC=false"
-            )
+        if config.kernel in IN_C:
+            load_library(config.dtype)
         inputs, labels = self._columns.pop("inputs"), self._columns.pop("labels")
         if shard_data_digest(inputs, labels) != digest:
             raise StoreCorruptError(

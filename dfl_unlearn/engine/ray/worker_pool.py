@@ -27,6 +27,15 @@ class WorkerStallError(Exception):
         self.waiting = tuple(waiting)
 
 
+class ClusterShrankError(Exception):
+    """The cluster has lost nodes, and now has CPUs for only ``workers`` workers."""
+
+    def __init__(self, workers: int) -> None:
+        """Store the number of workers that fit."""
+        super().__init__(f"only {workers} workers fit")
+        self.workers = workers
+
+
 class WorkerPool:
     """Numbered workers; a position is empty until ``start_missing`` fills it."""
 
@@ -38,6 +47,8 @@ class WorkerPool:
         self._ray = session.ray
         self._execution = execution
         self._threads = threads
+        self._cpus = threads if session.cluster else 1  # a private Ray has one each
+        self._started = False
         self._moved = time.monotonic()
         self.actors: list[Any] = []
         self.late: set[int] = set()
@@ -56,6 +67,8 @@ class WorkerPool:
         Returns the workers that still need their data.
         """
         self._session.check()
+        if self._session.cluster and not self._started:
+            self._session.warn_unless_available(CPU=self._cpus * len(self.actors))
         empty = [s for s, actor in enumerate(self.actors) if actor is None]
         while empty and (actor := self._take_idle_worker()) is not None:
             self.actors[empty.pop()] = actor
@@ -63,7 +76,7 @@ class WorkerPool:
             self.actors[s] = (
                 self._ray.remote(Worker)
                 .options(
-                    num_cpus=1,
+                    num_cpus=self._cpus,
                     max_restarts=_RESTARTS,
                     max_task_retries=0,
                     scheduling_strategy="SPREAD",
@@ -73,7 +86,9 @@ class WorkerPool:
         said = self.ask(
             {s: a.ready.remote() for s, a in enumerate(self.actors)},
             limit=max(_START, self._execution.block_timeout_s),
+            replacing=self._started and self._session.cluster,
         )
+        self._started = True
         self._session.track_processes(pid for pid, _ in said.values())
         self._greeted = set(said)
         return [s for s, (_, held) in said.items() if held != ready[s]]
@@ -84,12 +99,14 @@ class WorkerPool:
         *,
         moves: bool = False,
         limit: float | None = None,
+        replacing: bool = False,
     ) -> dict[int, Any]:
         """Wait for one call per worker; return worker -> result, in the same order.
 
         ``limit`` is the timeout in seconds, by default ``block_timeout_s``.
 
         Raises:
+            ClusterShrankError: If workers that are ``replacing`` lost ones do not fit.
             Exception: The error of a failed call, or Ray's ``GetTimeoutError`` after
                 the timeout; ``late`` then holds the workers that did not respond.
         """
@@ -105,6 +122,9 @@ class WorkerPool:
             self._session.check()
             if not left:
                 break
+            fit = self._session.count("CPU") // self._cpus if replacing else 0
+            if 0 < fit < len(self.actors):
+                raise ClusterShrankError(fit)
             for ref in done:  # a failed call ends the wait
                 self._ray.get(ref, timeout=self._execution.block_timeout_s)
             waiting = [s for s, ref in calls.items() if ref in set(left)]

@@ -92,9 +92,11 @@ def benchmark(
     config: SimulationConfig | Mapping[str, Any] | None = None,
     peers: int | None = None,
     folder: str | Path | None = None,
-    jobs: int = 1,
+    jobs: int | None = 1,
     engine: Literal["processes", "ray"] = "processes",
     progress: bool = True,
+    ray_address: str | None = None,
+    ray_allow_remote: bool = False,
 ) -> BenchmarkResult:
     """Compare unlearning protocols over settings and seeds, in one table.
 
@@ -122,10 +124,12 @@ def benchmark(
             or of the other graphs, or else 8.
         folder: Keeps the cases, so that a repeated call resumes, and computes only what
             was added or has changed. None uses a temporary folder.
-        jobs: Number of cases run in parallel. Above 1, call it under
-            ``if __name__ == "__main__":``.
+        jobs: Number of cases run in parallel; None uses all cores of this machine or of
+            the cluster. Above 1, call it under ``if __name__ == "__main__":``.
         engine: Runs the parallel cases: local processes or Ray.
         progress: Whether to show progress once it has taken two seconds.
+        ray_address: A Ray cluster that runs the cases, as in ``run_sweep``.
+        ray_allow_remote: Permission to use a cluster, as in ``run_sweep``.
 
     Returns:
         The table.
@@ -176,7 +180,14 @@ def benchmark(
             cleanup.callback(shutil.rmtree, parent, ignore_errors=True)
             folder = Path(parent, sweep.name)
         run_sweep(
-            sweep, folder, jobs, retry_failed=True, progress=progress, engine=engine
+            sweep,
+            folder,
+            jobs,
+            retry_failed=True,
+            progress=progress,
+            engine=engine,
+            ray_address=ray_address,
+            ray_allow_remote=ray_allow_remote,
         )
         result = BenchmarkResult.of(folder)
         weakref.finalize(result.view, cleanup.pop_all().close)

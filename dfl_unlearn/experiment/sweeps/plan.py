@@ -47,6 +47,12 @@ class PlannedCase(NamedTuple):
     seed: int
     experiment: Experiment
 
+    @property
+    def training(self) -> str:
+        """A key that is equal for cases with the same training settings."""
+        one = self.experiment
+        return repr((one.seed, one.topology, one.data, one.model, one.training))
+
     def __str__(self) -> str:
         """Return point and seed in one line of at most 300 characters."""
         said = [f"{axis}={_format_value(value)}" for axis, value in self.point.items()]

@@ -1,16 +1,32 @@
-"""Parallel execution of cases as Ray tasks, e.g. on a cluster.
+"""Parallel execution of cases as Ray tasks, on this machine or on a cluster.
 
-All participating machines must share the sweep's folder.
+Nodes share no files with the driver. A task gets its data through the object store,
+runs in a scratch folder and returns the case's files, which only the driver stores. So
+Ray may repeat the task of a lost node, and each case is still stored once. To reuse a
+training, a task also gets the files of a finished case that has it, its *donor*.
 """
 
+import json
+import tempfile
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple
 
+from dfl_unlearn._core.files.deferred_flush import (
+    may_have_lost_writes,
+    quarantine_folder,
+)
 from dfl_unlearn._core.progress import showing_progress
-from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.errors import ResourceError
+from dfl_unlearn.engine.machine_facts import check_matches_driver, describe_machine
+from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
+from dfl_unlearn.engine.ray.worker_pool import inner_error, is_worker_failure
+from dfl_unlearn.errors import DflUnlearnError, ResourceError
+from dfl_unlearn.experiment.build_components import input_loaders
+from dfl_unlearn.experiment.sweeps.case_files import Files, pack_case, unpack_case
+from dfl_unlearn.experiment.sweeps.failure_log import describe_error
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
 from dfl_unlearn.experiment.sweeps.process_pool import (
     LOOK_S,
@@ -18,57 +34,195 @@ from dfl_unlearn.experiment.sweeps.process_pool import (
     TaskOf,
     failed_result,
 )
-from dfl_unlearn.experiment.sweeps.shipping import Receiver
+from dfl_unlearn.experiment.sweeps.shipping import Receiver, serialize_inputs
+from dfl_unlearn.reporting.results.sweep_view import CASES
+from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
+
+_RETRIES = 3  # of a task whose worker or node was lost
+_KEPT = 4  # datasets, graphs and donors that stay in the object store for later cases
+
+
+class _Answer(NamedTuple):
+    """What a task returns: the description of its error, if any, and its files."""
+
+    error: tuple[str, str, int] | None
+    seconds: float
+    files: Files
 
 
 def run_on_ray(
-    cases: Sequence[PlannedCase], jobs: int, task_of: TaskOf
+    session: RaySession,
+    root: Path,
+    cases: Sequence[PlannedCase],
+    jobs: int | None,
+    task_of: TaskOf,
+    done: Sequence[PlannedCase] = (),
 ) -> Iterator[CaseResult]:
-    """Run cases as up to ``jobs`` Ray tasks of one CPU each; yield each as it ends."""
-    left = deque(cases)
+    """Yield each case once it has run as a Ray task and is stored in ``root``.
+
+    At most ``jobs`` run at a time; None keeps every CPU of the cluster busy. ``done``
+    lists the complete cases, which may be donors.
+
+    Raises:
+        ResourceError: If a node would give other results than the driver.
+    """
+    ray, left = session.ray, deque(cases)
+    tasks = _Tasks(session, root, task_of)
+    for case in done:
+        tasks.offer_as_donor(case)
     running: dict[Any, tuple[PlannedCase, float]] = {}
-    stored: dict[str, Any] = {}  # each input is put in Ray's object store once
-    with ray_session(jobs) as session:
-        ray = session.ray
-        remote = ray.remote(_run_task).options(num_cpus=1, max_retries=0)
-        while left or running:
-            while left and len(running) < jobs:
-                case = left.popleft()
-                task = task_of(case)
-                for key in task.inputs.keys() - stored.keys():
-                    stored[key] = ray.put(task.inputs[key])
-                inputs = [stored[key] for key in task.inputs]
-                ref = remote.remote(task.to_json(), list(task.inputs), *inputs)
-                running[ref] = case, time.monotonic()
-            heard, _ = ray.wait(list(running), num_returns=1, timeout=LOOK_S)
-            session.check()
-            for ref in heard:
-                case, began = running.pop(ref)
-                yield _collect_result(ray, ref, case, began)
+    heard: list[tuple[Any, PlannedCase, float]] = []
+    while left or running or heard:
+        # Queued tasks hide the driver's latency, and make an autoscaler add nodes.
+        while left and len(running) < (jobs or 2 * max(session.count("CPU"), 1)):
+            case = left.popleft()
+            try:
+                running[tasks.submit(case)] = case, time.monotonic()
+            except Exception as error:  # from loading its data, which is user code
+                yield failed_result(case, 0.0, *describe_error(error))
+        for ref, case, began in heard:
+            answer = _fetch_answer(ray, ref, time.monotonic() - began)
+            unpack_case(root, case.name, answer.files)
+            if answer.error is None:
+                tasks.offer_as_donor(case)
+                yield CaseResult(case, answer.seconds)
+            else:
+                yield failed_result(case, answer.seconds, *answer.error)
+        ready = ray.wait(list(running), timeout=LOOK_S)[0] if running else []
+        session.check()
+        heard = [(ref, *running.pop(ref)) for ref in ready]
 
 
-def _collect_result(ray: Any, ref: Any, case: PlannedCase, began: float) -> CaseResult:
-    try:
-        answer = ray.get(ref)
-    except ray.exceptions.RayError as error:
-        first = str(error).split("\n")[0]
-        answer = (
-            type(error).__name__,
-            f"its Ray worker was lost: {first}; if the machine was short of memory, "
-            "use fewer jobs, and try again with retry_failed",
-            ResourceError.exit_code,
+class _Tasks:
+    """Submits cases with their resource requests and inputs."""
+
+    def __init__(self, session: RaySession, root: Path, task_of: TaskOf) -> None:
+        self._session, self._root, self._task_of = session, root, task_of
+        self._remote = session.ray.remote(_run_task)
+        self._driver = describe_machine(with_compiler=True)
+        self._occasion = new_cache_session_id()
+        self._objects: dict[str, Any] = {}
+        self._loaded: dict[str, Any] = {}
+        self._donors: dict[str, str] = {}
+        self._donor_files = lru_cache(_KEPT)(self._put_files)
+        self._requested: set[tuple[int, int]] = set()
+
+    def offer_as_donor(self, case: PlannedCase) -> None:
+        """Let later cases reuse the training and the retraining of a complete one."""
+        for key in _donor_keys(case):
+            self._donors.setdefault(key, case.name)
+
+    def submit(self, case: PlannedCase) -> Any:
+        """Start a case's task, and return the reference to its answer."""
+        task, put = self._task_of(case), self._session.ray.put
+        for key in task.inputs.keys() - self._objects.keys():
+            self._objects[key] = put(task.inputs[key])
+        inputs = {key: self._objects[key] for key in task.inputs}
+        if self._session.cluster:
+            loaders = input_loaders(
+                case.experiment, task.arguments["max_graph_mb"], self._occasion
+            )
+            inputs |= {one[0]: self._put_loaded(*one) for one in loaders}
+        donors = filter(None, map(self._donors.get, _donor_keys(case)))
+        donor = next(donors, None) if task.arguments["sharing"] else None
+        if may_have_lost_writes(folder := self._root / CASES / case.name):
+            quarantine_folder(folder)
+        return self._remote.options(
+            max_retries=_RETRIES, **self._resources(case)
+        ).remote(
+            self._driver,
+            task.to_json(),
+            pack_case(self._root, case.name) if folder.exists() else {},
+            donor,
+            self._donor_files(donor) if donor else {},
+            list(inputs),
+            *inputs.values(),
         )
-    seconds = time.monotonic() - began
-    return (
-        CaseResult(case, seconds)
-        if answer is None
-        else failed_result(case, seconds, *answer)
-    )
+
+    def _put_files(self, name: str) -> Any:
+        return self._session.ray.put(pack_case(self._root, name))
+
+    def _put_loaded(self, name: str, key: str, load: Callable[[], object]) -> Any:
+        if key not in self._loaded:
+            held = {name: load()}
+            sent = serialize_inputs(held, held)[name]
+            self._loaded[key] = self._session.ray.put(sent)
+        self._loaded[key] = self._loaded.pop(key)  # now the most recently used
+        if len(self._loaded) > _KEPT:
+            del self._loaded[next(iter(self._loaded))]
+        return self._loaded[key]
+
+    def _resources(self, case: PlannedCase) -> dict[str, int]:
+        """Return a case's request; a private Ray has one CPU for each job."""
+        if not self._session.cluster:
+            return {"num_cpus": 1}
+        training = case.experiment.training
+        cpus, gpus = training.blas_threads, int(training.device != "cpu")
+        if (cpus, gpus) not in self._requested:
+            self._requested.add((cpus, gpus))
+            self._session.warn_unless_available(CPU=cpus, GPU=gpus)
+        return {"num_cpus": cpus, "num_gpus": gpus}
+
+
+def _donor_keys(case: PlannedCase) -> tuple[str, str]:
+    """Return what the best donor has in common with a case, and the second best."""
+    return f"{case.training} {case.experiment.forget!r}", case.training
+
+
+def _fetch_answer(ray: Any, ref: Any, seconds: float) -> _Answer:
+    """Return a task's answer; an error outside the case itself ends the sweep."""
+    try:
+        answer: _Answer = ray.get(ref)
+    except ray.exceptions.RayError as error:
+        cause = inner_error(error)
+        if isinstance(cause, DflUnlearnError):
+            raise cause from None
+        last = str(cause).strip().rpartition("\n")[2]
+        if not is_worker_failure(ray, cause):
+            raise ResourceError(
+                f"engine: Ray's workers must be able to run a case, got {last}; "
+                "install the driver's version of dfl_unlearn on all nodes"
+            ) from error
+        message = (
+            f"its Ray worker was lost {_RETRIES + 1} times: {last}; if the machine was "
+            "short of memory, use fewer jobs, and try again with retry_failed"
+        )
+        name = type(error).__name__
+        return _Answer((name, message, ResourceError.exit_code), seconds, {})
+    return answer
 
 
 def _run_task(
-    arguments: str, keys: Sequence[str], *inputs: bytes
-) -> tuple[str, str, int] | None:
-    """Run a case from JSON arguments; return its error description, or None."""
-    with showing_progress(False):
-        return Receiver().run(arguments, dict(zip(keys, inputs, strict=True)))
+    driver: Mapping[str, str],
+    arguments: str,
+    begun: Files,
+    donor: str | None,
+    donated: Files,
+    keys: Sequence[str],
+    *inputs: bytes,
+) -> _Answer:
+    """Run or resume a case in a scratch folder on this node."""
+    check_matches_driver(driver)
+    began, given = time.monotonic(), json.loads(arguments)
+    place = Path(given["place"])
+    with tempfile.TemporaryDirectory(prefix="dfl-case-") as scratch:
+        root = Path(scratch).resolve()
+        (root / CASES).mkdir()
+        (root / "lock").touch()
+        unpack_case(root, place.name, begun)
+        if donor:
+            unpack_case(root, donor, donated)
+        given["place"] = str(root / CASES / place.name)
+        if given["sharing"]:
+            given["sharing"] |= {"cases": str(root / CASES), "others": []}
+        with showing_progress(False):
+            objects = dict(zip(keys, inputs, strict=True))
+            error = Receiver().run(json.dumps(given), objects)
+        if error is not None:  # name the files where the user finds them
+            error = (
+                error[0],
+                error[1].replace(str(root), str(place.parents[1])),
+                error[2],
+            )
+        files = pack_case(root, place.name, donated)
+    return _Answer(error, time.monotonic() - began, files)

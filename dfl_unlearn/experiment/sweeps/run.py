@@ -2,11 +2,12 @@
 
 import os
 import time
-from collections.abc import Generator, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dependencies import require_posix
@@ -14,7 +15,9 @@ from dfl_unlearn._core.files.atomic_write import make_folder, writing
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.filesystem import open_file
 from dfl_unlearn._core.progress import phase, showing_progress
-from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.engine.available_resources import default_worker_count
+from dfl_unlearn.engine.config import check_ray_address
+from dfl_unlearn.errors import DflUnlearnError, ResourceError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.experiment.python_objects import holding
 from dfl_unlearn.experiment.sweeps.case_inputs import (
@@ -46,18 +49,27 @@ from dfl_unlearn.experiment.sweeps.run_case import check_case_folder, run_case
 from dfl_unlearn.experiment.sweeps.shipping import Task, serialize_inputs
 from dfl_unlearn.reporting.results.sweep_metrics_reader import CaseRows
 from dfl_unlearn.reporting.results.sweep_protocol_labels import read_attempts
-from dfl_unlearn.reporting.results.sweep_view import CASES, FAILURES, Case, SweepView
+from dfl_unlearn.reporting.results.sweep_view import (
+    CASE,
+    CASES,
+    FAILURES,
+    Case,
+    SweepView,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.shared_training_index import (
     sibling_case_folders,
 )
 from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
 
+if TYPE_CHECKING:
+    from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
+
 
 def run_sweep(
     sweep: Sweep,
     folder: str | Path,
-    jobs: int = 1,
+    jobs: int | None = 1,
     *,
     retry_failed: bool = False,
     progress: bool = False,
@@ -65,6 +77,8 @@ def run_sweep(
     pages: bool = False,
     max_graph_mb: int | None = None,
     share: bool = True,
+    ray_address: str | None = None,
+    ray_allow_remote: bool = False,
 ) -> ResultsTable:
     """Run a sweep's incomplete cases and return the metrics of all complete ones.
 
@@ -79,7 +93,8 @@ def run_sweep(
         sweep: The sweep.
         folder: Its folder, e.g. ``runs/topology``; created if missing.
         jobs: Number of cases run in parallel, each with one thread; 1 runs them in this
-            process. Cases whose training uses Ray run sequentially after the others.
+            process, and None uses all cores of this machine or of the cluster. Cases
+            whose training uses Ray run sequentially after the others.
         retry_failed: Whether to retry cases that failed in an earlier call.
         progress: Whether to show the finished cases, the remaining time and the phase
             of a running case, once the sweep has taken two seconds.
@@ -90,6 +105,10 @@ def run_sweep(
         share: Whether a case reuses an identical training or retraining from another
             case, of this sweep or a sibling one. The results are the same; without it
             every case measures its own times.
+        ray_address: ``host:port`` of the head of a Ray cluster on which the cases run.
+            Its nodes need neither the folder nor the data nor the user's modules.
+        ray_allow_remote: Permission to send code and data to a cluster; it implies
+            ``engine="ray"``. The address then defaults to ``RAY_ADDRESS``.
 
     Returns:
         The metric rows of all complete cases; the column ``case`` names the case.
@@ -97,6 +116,7 @@ def run_sweep(
     Raises:
         ConfigError: If a case is invalid, or the folder holds another sweep.
         RunLockedError: If another process is running a sweep in the folder.
+        ResourceError: If a node of the cluster would give other results than this one.
 
     Example:
         >>> from dfl_unlearn import Sweep, run_sweep
@@ -106,11 +126,16 @@ def run_sweep(
         >>> len({row["case"] for row in run_sweep(sweep, "rounds-sweep").rows})
         2
     """
-    validate.integer(jobs=jobs, at_least=1, at_most=1024)
+    most = default_worker_count() if jobs is None else jobs
+    validate.integer(jobs=most, at_least=1, at_most=1024)
     validate.one_of(("processes", "ray"), engine=engine)
-    validate.of_type(bool, share=share)
+    validate.of_type(bool, share=share, ray_allow_remote=ray_allow_remote)
+    if ray_address is not None:
+        check_ray_address(ray_address)
+    if ray_address is not None or ray_allow_remote:
+        engine = "ray"
     require_posix("sweep", "call simulate and compare without a folder")
-    if jobs > 1 and engine == "processes":
+    if most > 1 and engine == "processes":
         start_fork_server()
     root = Path(folder)
     sweep = with_folder_version_defaults(root, sweep)
@@ -121,19 +146,23 @@ def run_sweep(
         digests = input_digests(inputs)
         plan = serialize_plan(sweep, cases, digests)
         sent: dict[str, bytes] = {}
-        if jobs > 1 or engine == "ray":
+        if most > 1 or engine == "ray":
             used = {key: one for case in inputs.values() for key, one in case.items()}
             sent = serialize_inputs(used, objects) if used else {}
     check_folder_matches_plan(root, plan)
-    make_folder(root / CASES)
-    _ensure_lock_file(root / "lock")
-    held = RunFolder(root)
     with (
-        held.locked(),
+        ExitStack() as opened,
         holding(objects),
         showing_progress(progress),
         phase("sweep") as work,
     ):
+        open_ray = partial(_open_ray, opened, most, ray_address, ray_allow_remote)
+        # A cluster that refuses must leave no folder behind.
+        session = open_ray() if ray_address or ray_allow_remote else None
+        make_folder(root / CASES)
+        _ensure_lock_file(root / "lock")
+        held = RunFolder(root)
+        opened.enter_context(held.locked())
         check_folder_matches_plan(root, plan)
         outdated = set_aside_outdated_cases(root, digests)
         write_plan(root, plan)
@@ -156,7 +185,7 @@ def run_sweep(
                 "others": sibling_case_folders(place),
                 "occasion": new_cache_session_id(),
             }
-            left = _distinct_trainings_first(left) if jobs > 1 else left
+            left = _distinct_trainings_first(left) if most > 1 or session else left
 
         def task_of(case: PlannedCase) -> Task:
             arguments = {
@@ -172,15 +201,27 @@ def run_sweep(
             len(cases),
             [case.seconds for case in done if case.seconds is not None],
             len(cases) - len(done) - len(left),
-            jobs=jobs,
+            jobs=jobs or max(session.count("CPU") if session else most, 1),
         )
+
+        def on_ray(some: Sequence[PlannedCase]) -> Iterator[CaseResult]:
+            from dfl_unlearn.experiment.sweeps.ray_tasks import run_on_ray
+
+            ray = session or open_ray()
+            names = {case.name for case in done} - outdated
+            donors = [case for case in cases if case.name in names]
+            limit = jobs if ray.cluster else most
+            return run_on_ray(ray, held.root, some, limit, task_of, donors)
+
+        results = _run_cases(left, most, on_ray if engine == "ray" else None, task_of)
         ahead: dict[str, CaseRows] = {}
         try:
-            with closing(_run_cases(left, jobs, engine, task_of)) as all_ended:
+            with closing(results) as all_ended:
                 for ended in all_ended:
                     if isinstance(ended, str):
                         bar.show_running_case(ended)
                         continue
+                    ended = _failed_unless_stored(ended, place)
                     if ended.failure is not None:
                         append_failure_to_log(failures, ended.failure)
                     else:  # while the workers run the next cases
@@ -191,6 +232,26 @@ def run_sweep(
                 view = replace(SweepView.open(root), ahead=ahead)
                 view.write_tables()
     return view.table
+
+
+def _open_ray(
+    opened: ExitStack, jobs: int, address: str | None, allow_remote: bool
+) -> "RaySession":
+    from dfl_unlearn.engine.ray.runtime import ray_session
+
+    return opened.enter_context(
+        ray_session(jobs, address=address, allow_remote=allow_remote)
+    )
+
+
+def _failed_unless_stored(ended: CaseResult, cases: Path) -> CaseResult:
+    """Turn a case that ended without results in the folder into a failure."""
+    if ended.failure is not None or (cases / ended.case.name / CASE).is_file():
+        return ended
+    message = f"its results must be in {cases}, got none; try again with retry_failed"
+    return failed_result(
+        ended.case, ended.seconds, *describe_error(ResourceError(message))
+    )
 
 
 def _prefetch_case_rows(case: Case, ahead: dict[str, CaseRows]) -> None:
@@ -204,9 +265,7 @@ def _distinct_trainings_first(cases: Sequence[PlannedCase]) -> list[PlannedCase]
     first: dict[str, PlannedCase] = {}
     later = []
     for case in cases:
-        one = case.experiment
-        training = repr((one.seed, one.topology, one.data, one.model, one.training))
-        if first.setdefault(training, case) is not case:
+        if first.setdefault(case.training, case) is not case:
             later.append(case)
     return [*first.values(), *later]
 
@@ -221,15 +280,16 @@ def _ensure_lock_file(place: Path) -> None:
 
 
 def _run_cases(
-    cases: Sequence[PlannedCase], jobs: int, engine: str, task_of: TaskOf
+    cases: Sequence[PlannedCase],
+    jobs: int,
+    on_ray: Callable[[Sequence[PlannedCase]], Iterator[CaseResult]] | None,
+    task_of: TaskOf,
 ) -> Generator[CaseResult | str, None, None]:
     """Yield as ``run_in_processes``; cases that use Ray run last, one at a time."""
     alone = [c for c in cases if c.experiment.execution.engine != "inline"]
     together = [c for c in cases if c.experiment.execution.engine == "inline"]
-    if engine == "ray" and together:
-        from dfl_unlearn.experiment.sweeps.ray_tasks import run_on_ray
-
-        yield from run_on_ray(together, jobs, task_of)
+    if on_ray is not None and together:
+        yield from on_ray(together)
     elif jobs > 1 and together:
         yield from run_in_processes(together, jobs, task_of)
     else:

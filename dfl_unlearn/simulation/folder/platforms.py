@@ -7,10 +7,7 @@ the only one, a replay must have the same bits; otherwise it must agree to withi
 ``TOLERANCE``.
 """
 
-import functools
 import logging
-import platform
-import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
@@ -22,9 +19,9 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.kernels.compiler import compiler_version
-from dfl_unlearn.engine.rounds.evaluation_history import History, versions
+from dfl_unlearn.engine.machine_facts import processor_and_libraries
+from dfl_unlearn.engine.rounds.evaluation_history import History
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.rng import RngTree
 
@@ -41,7 +38,7 @@ _reported: set[Path | None] = set()
 
 def this_platform(info: Mapping[str, Any]) -> str:
     """Return the id of this platform, as far as it affects the run with this info."""
-    used, found = info.get("arithmetic", {}), _processor_and_libraries()
+    used, found = info.get("arithmetic", {}), repr(processor_and_libraries())
     if used.get("device", "cpu") != "cpu":
         return UNKNOWN
     if "compiler" in used:
@@ -120,28 +117,3 @@ def report_tolerance(root: Path | None) -> None:
             root or "the run",
             TOLERANCE,
         )
-
-
-@functools.cache
-def _processor_and_libraries() -> str:
-    """Describe processor and versions, and hash some results that show their rounding.
-
-    The results reveal settings that select other instructions on the same processor.
-    """
-    facts = [platform.system(), platform.machine(), *versions().values()]
-    facts += [torch.backends.cpu.get_cpu_capability()]
-    with suppress(OSError), Path("/proc/cpuinfo").open() as file:
-        names = "vendor_id|cpu family|model|CPU implementer|CPU part"
-        first = file.read(4096).partition("\n\n")[0]
-        facts += re.findall(rf"^(?:{names})\s*:.*", first, re.MULTILINE)
-    results = sha256()
-    with limited_threads(1), torch.autocast("cpu", enabled=False):
-        for dtype in (np.float32, np.float64):
-            rows: Any = (
-                (np.arange(1, 4088) * 0.618 % 1 + 1).astype(dtype).reshape(61, 67)
-            )
-            x = torch.from_numpy(rows)
-            of_numpy = rows @ rows.T, np.exp(rows), np.log(rows)
-            for value in (*of_numpy, x @ x.T, x.log_softmax(1), x.tanh(), x.sum(1)):
-                results.update(np.asarray(value).tobytes())
-    return repr([*facts, results.hexdigest()])

@@ -6,24 +6,22 @@ cannot cover user code or files named by a setting. A training that depends on e
 gets a key that is valid for one *occasion* only, such as one call of ``run_sweep``.
 """
 
-import functools
 import json
 import os
 import uuid
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from hashlib import sha256
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
-import dfl_unlearn
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
+from dfl_unlearn.engine.machine_facts import package_source_digest
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.rounds.evaluation_history import describe_numerics
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
@@ -82,7 +80,7 @@ def training_key(
         [manifest["data"]["fingerprint"], _data_metadata(data)],
         [model.loss_name, model.l2, tensors_digest(initialization_tensors(model))],
         [arithmetic, kernel, torch.backends.cpu.get_cpu_capability()],
-        _package_source_digest() if lasting else [occasion, model.sweep_key],
+        package_source_digest() if lasting else [occasion, model.sweep_key],
     ]
     text = json.dumps(facts, sort_keys=True, default=repr)
     return sha256(text.encode()).hexdigest()[:32]
@@ -113,14 +111,3 @@ def _is_defined_by_package_alone(value: object) -> bool:
     return type(value).__module__.startswith(_SELF_CONTAINED) and all(
         _is_defined_by_package_alone(getattr(value, each.name)) for each in inner
     )
-
-
-@functools.cache
-def _package_source_digest() -> str:
-    """Return the SHA-256 of the package's source, which can change within a version."""
-    digest = sha256()
-    for folder, _, names in sorted(os.walk(Path(dfl_unlearn.__file__).parent)):
-        for name in sorted(names):
-            if name.endswith((".py", ".c", ".h")) and not name.startswith("."):
-                digest.update(Path(folder, name).read_bytes())
-    return digest.hexdigest()

@@ -1,6 +1,7 @@
 """A cluster of others is joined with permission, by token, and by its address."""
 
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -72,3 +73,52 @@ def test_a_file_gives_no_permission_to_join(tmp_path, capsys):
         cli.main(["run", str(file), "--runs", str(tmp_path)])
     assert stop.value.code == 4
     assert "needs ray_allow_remote=True (--ray-allow-remote)" in capsys.readouterr().err
+
+
+def test_the_inherited_address_is_joined_only_with_permission(monkeypatch, caplog):
+    monkeypatch.setattr(runtime, "_initialized", lambda ray: False)
+    monkeypatch.setenv("RAY_ADDRESS", "head.invalid:6379")
+    assert runtime._inherited_address(allow_remote=True) == "head.invalid:6379"
+    assert runtime._inherited_address(allow_remote=False) is None
+    assert "RAY_ADDRESS is ignored" in caplog.text
+
+
+@pytest.mark.long
+def test_the_token_probe_follows_rays_settings_for_tls_and_proxies(
+    tmp_path, monkeypatch
+):
+    import grpc
+    from ray._common.tls_utils import generate_self_signed_tls_certs
+
+    class Head(grpc.GenericRpcHandler):
+        def service(self, details):
+            return grpc.unary_unary_rpc_method_handler(
+                lambda _, context: context.abort(grpc.StatusCode.UNAUTHENTICATED, "")
+            )
+
+    certificate, key = (text.encode() for text in generate_self_signed_tls_certs())
+    with ThreadPoolExecutor(1) as threads, socket.socket() as proxy:
+        head = grpc.server(threads, handlers=[Head()])
+        plain = head.add_insecure_port("127.0.0.1:0")
+        pair = grpc.ssl_server_credentials([(key, certificate)])
+        secure = head.add_secure_port("127.0.0.1:0", pair)
+        head.start()
+        try:
+            proxy.bind(("127.0.0.1", 0))  # refuses every connection
+            for name in ("no_proxy", "no_grpc_proxy", "grpc_proxy"):
+                monkeypatch.delenv(name, raising=False)
+            monkeypatch.setenv(
+                "https_proxy", f"http://127.0.0.1:{proxy.getsockname()[1]}"
+            )
+            runtime._check_asks_for_token(f"127.0.0.1:{plain}")
+            with pytest.raises(ResourceError, match="no Ray head answers"):
+                runtime._check_asks_for_token(f"localhost:{secure}")
+            monkeypatch.setenv("RAY_USE_TLS", "1")
+            with pytest.raises(ResourceError, match="RAY_TLS_CA_CERT: must be a read"):
+                runtime._check_asks_for_token(f"localhost:{secure}")
+            for name in ("CA_CERT", "SERVER_CERT", "SERVER_KEY"):
+                (tmp_path / name).write_bytes(key if "KEY" in name else certificate)
+                monkeypatch.setenv(f"RAY_TLS_{name}", str(tmp_path / name))
+            runtime._check_asks_for_token(f"localhost:{secure}")
+        finally:
+            head.stop(0).wait()

@@ -74,7 +74,7 @@ def killed_before_its_flush(folder):
     """Return the folder of a case that has written all but ``case.json``."""
 
     def action():
-        deferred_flush._flush_tree = lambda _: os.kill(os.getpid(), 9)
+        deferred_flush.flush_tree = lambda _: os.kill(os.getpid(), 9)
         run_sweep(sweep(), folder)
 
     assert killed_at(action, 0)
@@ -172,7 +172,7 @@ def test_a_case_whose_flush_fails_is_not_complete_and_begins_anew(
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as patch:
-        patch.setattr(deferred_flush, "_flush_tree", fail)
+        patch.setattr(deferred_flush, "flush_tree", fail)
         run_sweep(sweep(), tmp_path)
     (case,) = SweepView.open(tmp_path).cases
     assert "input/output error" in case.error

@@ -183,7 +183,7 @@ def test_changed_rows_or_code_and_other_users_do_not_share(
     assert not trains("same")
     rows /= 2
     assert trains("rows")
-    monkeypatch.setattr(training_key, "_package_source_digest", lambda: "edited")
+    monkeypatch.setattr(training_key, "package_source_digest", lambda: "edited")
     assert trains("code")
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     assert trains("user")

@@ -81,7 +81,7 @@ def elsewhere(*, start=ROUNDING, noise=ROUNDING, features=ROUNDING, named=True):
 
     with pytest.MonkeyPatch.context() as patch:
         if named:
-            patch.setattr(platforms, "_processor_and_libraries", lambda: "another")
+            patch.setattr(platforms, "processor_and_libraries", lambda: ["another"])
         patch.setattr(loop, "initial_state", initial_state)
         patch.setattr(RngTree, "normal", unit_noise)
         patch.setattr(with_features, "_whitening_matrix", whitening_matrix)
