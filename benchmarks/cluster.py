@@ -1,4 +1,4 @@
-"""Weak scaling on two local Ray nodes, with a cost model and its prediction.
+"""Weak scaling on two local Ray nodes, with a cost model.
 
 The nodes come from ``ray.cluster_utils.Cluster``: each has its own scheduler and object
 store, and they exchange parameters over loopback. Every peer trains softmax regression
@@ -7,10 +7,8 @@ on 200 random images, with one epoch in batches of 32 per round.
 A round is modelled as the sum of four costs: per peer on a worker, per byte that the
 busiest worker receives, per worker, and per array sent between workers. The last two
 are serialized by the driver. The costs are fitted on some jobs and validated on others.
-The last table is a prediction, not a measurement.
 
     python benchmarks/cluster.py
-    python benchmarks/cluster.py --machines 8 --gigabits 1
 """
 
 import argparse
@@ -25,7 +23,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 import psutil
-from evaluation import timed
 from memory import Size, data_for
 from scipy.optimize import nnls
 from tables import write_table
@@ -47,17 +44,12 @@ from dfl_unlearn.engine.ray.env_var_isolation import (
 )
 from dfl_unlearn.engine.ray.runtime import check_loopback, ray_sockets
 from dfl_unlearn.engine.rounds.shard import split_mixing_matrix
-from dfl_unlearn.engine.scoring.sampled_estimate import (
-    estimated_consensus_distance,
-    estimated_scores,
-)
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
 
 ROW_BYTES = 4 * 7850
 EACH = 1024  # peers per node
-TRIPS = 4  # network trips per round: call, request for parameters, parameters, reply
 WARM = 4  # warm-up rounds, until the object stores have touched their memory
 
 
@@ -125,8 +117,8 @@ def two_nodes(workers: int) -> Iterator[None]:
             cluster.shutdown()
 
 
-def measure(job: Job, kernel: str, rounds: int) -> tuple[float, float, float]:
-    """Return the seconds of a round, of fetching the state, and of evaluating it."""
+def measure(job: Job, kernel: str, rounds: int) -> float:
+    """Return the median seconds of a round."""
     size = Size(peers=job.peers, model="logistic", rows=200, test=128, options={})
     data, rng = data_for(size), RngTree(0)
     model = as_model(size.model, data)
@@ -144,14 +136,10 @@ def measure(job: Job, kernel: str, rounds: int) -> tuple[float, float, float]:
         if len(nodes) != min(job.workers, 2):
             raise SystemExit(f"{job}: Ray put all workers on one node; run it again")
         taken = [engine.advance(t).seconds for t in range(WARM + rounds)]
-        engine.gather()
-        fetching, state = timed(engine.gather)
-    scoring = timed(estimated_scores, model, state.params, data, rng=rng)[0]
-    scoring += timed(estimated_consensus_distance, state)[0]
-    return float(np.median(taken[WARM:])), fetching, scoring
+    return float(np.median(taken[WARM:]))
 
 
-def fit(seconds: dict[Job, float]) -> np.ndarray:
+def fit(seconds: dict[Job, float]) -> None:
     """Fit the costs by least relative error, and print the quality of the fit."""
     amounts = {
         job: job.amounts(available_resources.default_worker_count()) for job in seconds
@@ -177,52 +165,19 @@ def fit(seconds: dict[Job, float]) -> np.ndarray:
         f"per array {array:.2f}"
     )
     write_table("cluster", rows)
-    return costs
-
-
-def predict(costs: np.ndarray, evaluating: float, args: argparse.Namespace) -> None:
-    """Print the model's prediction for machines with one worker each.
-
-    ``evaluating`` is the driver's time, in seconds, to fetch and evaluate one peer.
-    """
-    wire, peers = 8 / (args.gigabits * 1e9), args.machines * EACH
-    print(
-        f"PREDICTED, not measured: {args.machines} machines, {peers:,} peers, "
-        f"assuming {args.gigabits:g} Gbit/s full duplex each and {args.latency_ms:g} "
-        "ms latency"
-    )
-    for network in ("ring", "torus", "random-regular"):
-        amounts = Job(network, args.machines, EACH).amounts(args.machines)
-        work, rows, *calls = amounts * costs
-        rows += amounts[1] * wire + TRIPS * args.latency_ms / 1e3
-        whole = work + rows + sum(calls)
-        print(
-            f"{network:15} round {whole:.2f} s (compute {work:.2f}, transfer "
-            f"{rows:.2f}, calls {sum(calls):.2f}), {args.machines * work / whole:.1f} "
-            "x one worker"
-        )
-    print(
-        f"an evaluation at the driver {peers * (evaluating + ROW_BYTES * wire):.1f} s"
-    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kernel", default="compiled")
     parser.add_argument("--rounds", type=int, default=11)
-    parser.add_argument("--machines", type=int, default=32)
-    parser.add_argument("--gigabits", type=float, default=10)
-    parser.add_argument("--latency-ms", type=float, default=0.1)
     args = parser.parse_args()
     with two_nodes(max(job.workers for job in JOBS)):
-        found = {job: measure(job, args.kernel, args.rounds) for job in JOBS}
-    seconds = {job: taken[0] for job, taken in found.items()}
+        seconds = {job: measure(job, args.kernel, args.rounds) for job in JOBS}
     for name in NETWORKS:
         one, two = (seconds[Job(name, n, EACH, fitted=n == 2)] for n in (1, 2))
         print(f"weak scaling, {name}: one node's time over two nodes' {one / two:.2f}")
-    costs = fit(seconds)
-    largest = max(JOBS, key=lambda job: job.peers)
-    predict(costs, sum(found[largest][1:]) / largest.peers, args)
+    fit(seconds)
 
 
 if __name__ == "__main__":
