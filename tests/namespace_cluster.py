@@ -28,7 +28,7 @@ class NoNamespacesError(Exception):
     """This user or machine cannot create network namespaces."""
 
 
-def wait_until(condition, seconds=300):
+def wait_until(condition, seconds=200):
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, "timed out"

@@ -192,7 +192,9 @@ def test_a_sweep_of_own_code_and_files_gives_the_table_of_one_process(
     driver = cluster.launch("sweep.py", "there", **JOB)
     wait_until(lambda: len(started(signals)) == 2 or driver.poll() is not None)
     (signals / "hold-1").unlink()
-    disturb(cluster, fault, lambda: len(started(signals)) > 8)
+    disturb(
+        cluster, fault, lambda: len(started(signals)) > 8 or driver.poll() is not None
+    )
     (signals / "hold-2").unlink()
     output = driver.communicate(timeout=600)[0]
     if fault == "cut off":  # Ray does not take back a node that it has declared dead
@@ -202,7 +204,7 @@ def test_a_sweep_of_own_code_and_files_gives_the_table_of_one_process(
     nodes, saw_folder, cases = zip(*started(signals), strict=True)
     assert (set(nodes), set(saw_folder), len(set(cases))) == ({"1", "2"}, {"False"}, 8)
     if fault != "cut off briefly":
-        assert len(cases) == 8 + (fault != "none")
+        assert (len(cases) > 8) == (fault != "none")
     files = list((cluster.work / "there" / "cases").rglob("*.safetensors"))
     assert len({file.stat().st_ino for file in files}) < len(files)  # reused trainings
 

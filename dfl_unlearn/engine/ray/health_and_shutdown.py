@@ -57,6 +57,8 @@ class RaySession:
         self._far = all(p.info["name"] != "gcs_server" for p in self._daemons)
         self._processes: dict[int, psutil.Process] = {}
         self._looked = self._knocked = time.monotonic()
+        self._nodes: set[str] = set()
+        self._counted = 0.0
         self._missed = 0
         self._cause = ""
         self.track_processes(started)
@@ -78,6 +80,14 @@ class RaySession:
     def count(self, resource: str) -> int:
         """Return how much of a resource, such as ``CPU``, the living nodes have."""
         return int(self.ray.cluster_resources().get(resource, 0))
+
+    def has_lost_node(self) -> bool:
+        """Return whether a node has died since the last call; polls once per second."""
+        if not self.cluster or time.monotonic() - self._counted < _LOOKS:
+            return False
+        before, self._counted = self._nodes, time.monotonic()
+        self._nodes = {node["NodeID"] for node in self.ray.nodes() if node["Alive"]}
+        return bool(before - self._nodes)
 
     def warn_unless_available(self, **wanted: int) -> None:
         """Say that work must wait for nodes; only a request makes a cluster grow."""

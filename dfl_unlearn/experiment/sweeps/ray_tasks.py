@@ -72,9 +72,11 @@ def run_on_ray(
         tasks.offer_as_donor(case)
     running: dict[Any, tuple[PlannedCase, float]] = {}
     heard: list[tuple[Any, PlannedCase, float]] = []
+    doubtful: set[Any] = set()  # tasks that may have been on a lost node
     while left or running or heard:
         # Queued tasks hide the driver's latency, and make an autoscaler add nodes.
-        while left and len(running) < (jobs or 2 * max(session.count("CPU"), 1)):
+        limit = jobs or 2 * max(session.count("CPU"), 1)
+        while left and len(running.keys() - doubtful) < limit:
             case = left.popleft()
             try:
                 running[tasks.submit(case)] = case, time.monotonic()
@@ -91,6 +93,15 @@ def run_on_ray(
         ready = ray.wait(list(running), timeout=LOOK_S)[0] if running else []
         session.check()
         heard = [(ref, *running.pop(ref)) for ref in ready]
+        for _, case, _ in heard if doubtful else ():  # the first answer counts
+            left = deque(other for other in left if other is not case)
+            for ref in [ref for ref, (other, _) in running.items() if other is case]:
+                ray.cancel(ref)
+                del running[ref]
+        if session.has_lost_node():
+            # Ray waits for minutes before it retries a task behind a broken link.
+            left += [case for ref, (case, _) in running.items() if ref not in doubtful]
+            doubtful |= running.keys()
 
 
 class _Tasks:
