@@ -277,7 +277,7 @@ class _TableParser:
         self, cls: Any, table: dict[str, Any], path: str, default: Any
     ) -> Any:
         settings = declared_settings(cls)
-        if dataclasses.is_dataclass(cls) and isinstance(default, cls):
+        if isinstance(default, cls) and dataclasses.is_dataclass(cls):
             settings = {
                 key: dataclasses.replace(setting, default=getattr(default, key))
                 for key, setting in settings.items()
