@@ -66,20 +66,32 @@ def job(name: str, *outputs: str, script: str = "", **more: Any) -> Job:
 
 PHYSICS = 'graphs=["coauthor-physics"]'
 PHYSICS_GAT = (PHYSICS, 'backbones=["gat"]')
+MNIST = ('data=["mnist"]', 'places=["one model"]')
+MANIF = (
+    'methods=["manif-smc, input","fine-tune","salun","scrub","l1-sparse",'
+    '"sfron + dual","boundary-shrink"]'
+)
 JOBS = (
     job("attack_methods", "table.csv"),
     job("audit_grid", "table.csv"),
     job("certified_images", "table.csv", "certified_images.png"),
     job("certified_networks", "table.csv", "accuracy.png"),
     job("certified_rewind", "table.csv", "certified_rewind.png"),
+    job("certified_rewind_nonconvex", "table.csv"),
     job("churn", "table.csv", "rounds.png"),
     job("compare_methods", "table.csv", "dual=dual.csv", "compare_methods.png"),
+    job(
+        "compare_methods_manif",
+        "table.csv",
+        script="compare_methods.py",
+        calls=((*MNIST, MANIF, "seeds=[300,301,302]", "extra_metrics=false"),),
+    ),
     job(
         "compare_methods_mnist",
         "table.csv",
         "dual=dual.csv",
         script="compare_methods.py",
-        calls=(('data=["mnist"]', 'places=["one model"]'),),
+        calls=(MNIST,),
     ),
     job("compare_protocols", "table.csv", "compare_protocols.png"),
     job("deletion_capacity", "table.csv", "deletion_capacity.png"),
@@ -100,6 +112,7 @@ JOBS = (
         ),
     ),
     job("influence_spread", "table.csv"),
+    job("lm_lune", "table.csv", "ring=ring.csv"),
     job("lm_reinfection", "table.csv", "known.png"),
     job("lm_tofu_tiny", "table.csv"),
     job("mnist_forgetting", "table.csv"),
@@ -146,6 +159,12 @@ JOBS = (
         "recovery=unlearning_benchmark_recovery.png",
     ),
     job("vlm_siu", "table.csv", "answers.png"),
+    job(
+        "vlm_siu_smolvlm",
+        "smolvlm.csv",
+        script="vlm_siu.py",
+        calls=(("pretrained=true",),),
+    ),
     job("walks", "table.csv"),
 )
 

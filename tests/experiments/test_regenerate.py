@@ -85,7 +85,8 @@ def test_every_committed_file_belongs_to_exactly_one_job(regenerate):
     records = {f"{job.name}.record.json" for job in regenerate.JOBS}
     assert len(records) == len(regenerate.JOBS)
     committed = {p.name for p in (EXPERIMENTS / "expected").iterdir()} - records
-    assert dict(owned) == dict.fromkeys(committed, 1), "update JOBS in regenerate.py"
+    assert committed - set(owned) == set(), "add these files to JOBS in regenerate.py"
+    assert set(owned.values()) == {1}
 
 
 def test_every_job_takes_files_that_its_script_names(regenerate):
