@@ -1,6 +1,6 @@
 """Certified rewinding (R2D) of a nonconvex network: one MNIST writer is forgotten.
 
-    python experiments/certified_rewind_nonconvex.py        # eight minutes of one core
+    python experiments/certified_rewind_nonconvex.py        # ten minutes of one core
     python experiments/certified_rewind_nonconvex.py --preset quick
 
 The model ``huber-network`` learns whether a digit is at least 5, with full batches. It
