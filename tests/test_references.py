@@ -24,7 +24,13 @@ TEXTS = sorted(
     for path in [*ROOT.glob("*"), *(p for f in FOLDERS for p in (ROOT / f).rglob("*"))]
     if path.suffix in {".py", ".md", ".toml"} and path != Path(__file__)
 )
-WRITTEN = {"summary.md", "_summary.md", "benchmark.md"}  # into a run folder
+# Written into a run folder.
+WRITTEN = {
+    "summary.md",
+    "_summary.md",
+    "benchmark.md",
+    "unlearning_benchmark_summary.md",
+}
 DERIVATIONS = ROOT / "docs" / "derivations.md"
 
 
