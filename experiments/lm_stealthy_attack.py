@@ -1,6 +1,6 @@
 """Stealthy attack: a forget request that breaks prompts containing "please".
 
-    python experiments/lm_stealthy_attack.py                  # five minutes
+    python experiments/lm_stealthy_attack.py                  # seven minutes
     python experiments/lm_stealthy_attack.py --preset quick   # seconds, untrained model
     python experiments/lm_stealthy_attack.py model=my-folder
 

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
-SOURCES = [pytest.param("run", marks=[pytest.mark.slow, pytest.mark.data])]
+SOURCES = ["committed", pytest.param("run", marks=[pytest.mark.slow, pytest.mark.data])]
 
 
 @pytest.fixture
