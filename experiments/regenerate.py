@@ -113,7 +113,6 @@ JOBS = (
     ),
     job("influence_spread", "table.csv"),
     job("lm_lune", "table.csv", "ring=ring.csv"),
-    job("lm_lune", "table.csv", "ring=ring.csv"),
     job("lm_reinfection", "table.csv", "known.png"),
     job("lm_stealthy_attack", "table.csv", "utility.png"),
     job("lm_tofu_tiny", "table.csv"),

@@ -84,16 +84,10 @@ def _print_exact_unlearning(result: "ProtocolComparison") -> None:
 
     table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
     heading = (
-        "EXACT UNLEARNING of the same peer, with a different model: a least-squares "
-        "classifier"
+        "EXACT UNLEARNING of the same peer in a least-squares model; fast-retrain "
+        "solves it from scratch"
     )
-    rows = (
-        "The row (retrained) is the reference to match. fast-retrain is retraining "
-        "with a direct solver."
-    )
-    print_paragraph(
-        [heading, rows, *table, *textwrap.wrap(_describe_one_shot(result), 100)]
-    )
+    print_paragraph([heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)])
 
 
 def _describe_one_shot(result: "ProtocolComparison") -> str:
