@@ -24,7 +24,7 @@ _PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
 
 
 def load_visual_network(
-    spec: ModelSpec, template: PromptTemplate | None = None
+    spec: ModelSpec, template: PromptTemplate = LLAVA
 ) -> tuple[nn.Module, VisualEncoder]:
     """Return a vision-language module and its encoder, as ``load_network`` does.
 
@@ -33,7 +33,7 @@ def load_visual_network(
 
     Args:
         spec: A model of type ``llava`` or ``idefics3``, such as SmolVLM-256M-Instruct.
-        template: The prompt template; None is that of llava-1.5 or of Idefics3.
+        template: The prompt template; for Idefics3, the default means its own.
 
     Raises:
         DependencyError: If transformers is not installed.
@@ -69,7 +69,7 @@ def load_visual_network(
         tower.forward = CachedTower(tower)
     return network, kind(
         tokenizer,
-        template or own,
+        own if template is LLAVA else template,
         longest=Encoder.longest + tokens,
         image_tokens=tokens,
         image_token=config.image_token_id,
