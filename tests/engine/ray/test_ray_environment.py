@@ -15,7 +15,7 @@ import pytest
 
 from dfl_unlearn._core.files import temp_folder
 from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.errors import ResourceError
+from dfl_unlearn.errors import InsecureRayError, ResourceError
 
 ELSEWHERE = {
     "RAY_ADDRESS": "cluster.invalid:6379",
@@ -99,13 +99,15 @@ def test_a_ray_that_the_program_started_itself_keeps_its_variables(asked, monkey
     assert asked == []
 
 
-def test_who_lets_others_take_part_keeps_all_but_the_address(asked, monkeypatch):
+def test_who_lets_others_take_part_keeps_the_variables(asked, monkeypatch):
     for name, value in ELSEWHERE.items():
         monkeypatch.setenv(name, value)
+    with pytest.raises(InsecureRayError, match=r"cluster\.invalid:6379 needs"):
+        start(allow_remote=True)
+    monkeypatch.delenv("RAY_ADDRESS")
     start(allow_remote=True)
     ((arguments, seen, _),) = asked
     assert arguments["address"] == "local"
-    assert "RAY_ADDRESS" not in seen
     assert "RAY_AUTH_TOKEN" not in seen  # they named a file
     assert seen["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] == "1"
     assert seen["RAY_NAMESPACE"] == "theirs"

@@ -239,7 +239,8 @@ def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_
         click_peer(page, 2)
         words = "document.querySelector('#network .hovertext').textContent"
         assert f"peer 2 ({label})" in page.js(words)
-        assert page.tab.inner_text("#reach").startswith(f"Peer 2 ({label}) has")
+        reach = page.tab.inner_text("#reach")
+        assert reach.startswith(f"The influence of peer 2 ({label}) has")
         assert page.js("document.querySelectorAll('main img').length") == 0
 
 
