@@ -67,10 +67,12 @@ def job(name: str, *outputs: str, script: str = "", **more: Any) -> Job:
 PHYSICS = 'graphs=["coauthor-physics"]'
 PHYSICS_GAT = (PHYSICS, 'backbones=["gat"]')
 MNIST = ('data=["mnist"]', 'places=["one model"]')
-MANIF = (
-    'methods=["manif-smc, input","fine-tune","salun","scrub","l1-sparse",'
-    '"sfron + dual","boundary-shrink"]'
+MANIF = '"manif-smc, input","manif-centroid","fine-tune","salun","scrub"'
+MANIF_ON_MNIST = (
+    f'methods=["manif-smc",{MANIF},"l1-sparse","sfron","sfron + dual",'
+    '"boundary-shrink"]'
 )
+CIFAR = ('data=["cifar10"]', 'places=["one model"]', 'settings=["random-10"]')
 JOBS = (
     job("attack_methods", "table.csv"),
     job("audit_grid", "table.csv"),
@@ -84,7 +86,13 @@ JOBS = (
         "compare_methods_manif",
         "table.csv",
         script="compare_methods.py",
-        calls=((*MNIST, MANIF, "seeds=[300,301,302]", "extra_metrics=false"),),
+        calls=((*MNIST, MANIF_ON_MNIST, "seeds=[300,301,302]", "extra_metrics=false"),),
+    ),
+    job(
+        "compare_methods_manif_cifar10",
+        "table.csv",
+        script="compare_methods.py",
+        calls=((*CIFAR, f"methods=[{MANIF}]", "seeds=[300]", "extra_metrics=false"),),
     ),
     job(
         "compare_methods_mnist",
