@@ -61,7 +61,8 @@ class _PairedUnits(nn.Module):
 
 def _capped_logistic_loss(outputs: Tensor, labels: Tensor, *, cap: float) -> Tensor:
     """Return the logistic loss, ``(B,)``, continued linearly from slope ``cap`` on."""
-    margin = (2 * labels - 1).to(outputs) * outputs
+    # Only a sign, so that no label can scale the gradient beyond G.
+    margin = torch.where(labels > 0, outputs, -outputs)
     knee = math.log((1 - cap) / cap)
     linear = cap * (knee - margin) - math.log1p(-cap)
     return torch.where(margin < knee, linear, -F.logsigmoid(margin))
@@ -80,6 +81,18 @@ class HuberNetwork(FlatModel):
     def loss_label(self) -> str:
         """Display name of the loss."""
         return "capped-logistic"
+
+    def check_data(
+        self, inputs: Tensor, num_classes: int, labels: Tensor | None = None
+    ) -> None:
+        """Check that the data have two classes; see ``FlatModel.check_data``."""
+        if num_classes not in (1, 2):
+            got = f"{num_classes} classes" if num_classes else "a regression"
+            raise InvalidArgumentError(
+                f"data: must have 2 classes for huber-network, got {got}; use mlp, or "
+                "group the labels into two classes"
+            )
+        super().check_data(inputs, num_classes, labels)
 
     def weakly_convex_constants(self, radius: float) -> Mapping[str, Assumption]:
         """Return G, L and rho for inputs of norm at most ``radius``."""

@@ -98,3 +98,20 @@ def test_bad_fields_are_named(fields):
 def test_more_than_two_classes_are_refused():
     with pytest.raises(UnsupportedModelError, match="must have 2 classes"):
         build(num_classes=3)
+
+
+@pytest.mark.parametrize(("classes", "got"), [(10, "10 classes"), (0, "a regression")])
+def test_a_built_network_refuses_data_without_two_classes(classes, got):
+    with pytest.raises(InvalidArgumentError, match=f"must have 2 classes.*got {got}"):
+        build().check_data(points(4, 1.0)[1], classes)
+
+
+@pytest.mark.parametrize("label", [-1, 9])
+def test_no_label_makes_a_gradient_longer_than_its_bound(label):
+    model, (w, x, _) = build(), points(20, 1.0)
+    gradient = torch.func.grad(model.loss)
+    norms = [
+        gradient(row, (one[None], torch.tensor([label]))).norm()
+        for row, one in zip(w, x, strict=True)
+    ]
+    assert float(max(norms)) == pytest.approx(0.3, rel=1e-12)

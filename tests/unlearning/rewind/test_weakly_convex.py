@@ -176,6 +176,62 @@ def test_rounding_is_bounded_and_checked():
     assert assumed(outcome)["rounding of training"].state == "violated"
 
 
+def rounding(**changed):
+    """Return the bound for weights of norm 100 and 8 steps with eta L = 1/2."""
+    fields = {
+        "model": trained().model,
+        "dtype": torch.float64,
+        "start_norm": 100.0,
+        "steps": 8,
+        "learning_rate": 2.0,
+        "smoothness": 0.25,
+        "gradient_bound": CAP,
+        "rows": 40,
+        "decay": 0.0,
+        "clipped": False,
+        "weak_convexity": RHO,
+    }
+    return training_rounding_bound(**fields | WEAK | changed)
+
+
+@pytest.mark.parametrize(
+    ("decay", "inverted", "error"), [(0.0, 0, 0.0), (0.01, 0, 0.0), (0.0, 4, 0.5)]
+)
+def test_the_bound_on_rounding_is_that_of_the_derivation(decay, inverted, error):
+    r, c = 1.01 * (100 + error + 8 * 2 * CAP), 1 + 2 * RHO
+    step = 2**-53 * (136 * 0.5 * r + 80 * 2 * (CAP + decay * r) + 4 * r)
+    growth = sum(c**i for i in range(8))
+    growth += c**inverted * sum(2**i for i in range(1, inverted + 1))
+    found = rounding(decay=decay, inverted_steps=inverted, start_error=error)
+    assert found.distance == pytest.approx(2 * step * growth, rel=1e-9, abs=0)
+    assert found.proven
+
+
+def test_errors_that_may_outgrow_the_bound_on_the_weights_are_not_proven():
+    assert rounding(dtype=torch.float32, steps=2000).proven
+    assert not rounding(dtype=torch.float32, steps=4000).proven
+
+
+def test_rounding_that_is_too_small_to_list_is_still_added():
+    bound = rounding()
+    assert bound.add_to_sensitivity(1.0) == (1.0 + bound.distance, [])
+    assert 1.0 + bound.distance > 1.0
+
+
+def test_a_reconstructed_checkpoint_adds_the_rounding_of_the_inverted_steps():
+    run = trained(learning_rate=3.5)
+    stored, undone = (
+        forget(run, start=start, start_error=1e-8).certificate
+        for start in ("checkpoint", "proximal")
+    )
+    assert undone.status == "certified"
+    r, product = 1.01 * (run.record.initial.norm() + 8 * 3.5 * CAP), 3.5 * (0.25 + RHO)
+    step = 2**-53 * float(136 * product * r + 80 * 3.5 * CAP + 4 * r)
+    error = 1e-8 + 2 * step * sum((1 - product) ** -i for i in range(1, 5))
+    added = undone.sensitivity - stored.sensitivity
+    assert added == pytest.approx((1 + 3.5 * RHO) ** 4 * error, rel=1e-6)
+
+
 @pytest.mark.parametrize(
     ("training", "method", "regime", "status"),
     [

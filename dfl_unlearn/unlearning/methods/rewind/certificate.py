@@ -186,6 +186,8 @@ def calibrate_guarantee(
         regime=regime,
         strong_convexity=0.0 if regime != "strongly_convex" else _value(mu),
         weak_convexity=rho,
+        inverted_steps=history.steps - start.step if start.error else 0,
+        start_error=start.error,
     )
     sensitivity, rounded = rounding.add_to_sensitivity(sensitivity)
     noise_std, epsilon = _noise_and_epsilon(

@@ -9,18 +9,20 @@ of d terms, whose error the curvature carries into the gradient; the gradient is
 over k samples; and the state, of norm at most r, is mixed from w terms and stored. Here
 gamma is half the machine epsilon. The rewound and the retrained model both incur this
 error in every step, and later steps propagate it like the influence of the forget set.
-The same bound holds for ``huber-network``, with its number of parameters as d and with
-32 added to k (``docs/derivations.md`` D30).
+The same bound holds for ``huber-network``, with its number of parameters as d, with 32
+added to k, and with the gradient of the decay added to G (``docs/derivations.md`` D30).
+If the checkpoint is reconstructed, inverting the steps amplifies their errors as well.
 
 The bound uses only public values (r is the norm that T steps of length eta G can reach
 from the initial parameters), so noise may be calibrated to it. It is added to the
-sensitivity for every dtype, unless it is below ``NEGLIGIBLE`` times the sensitivity.
+sensitivity for every dtype, and listed if it exceeds ``NEGLIGIBLE`` times that.
 Above ``ROUNDING_SHARE`` times the sensitivity the certificate is heuristic even though
 the noise covers the error, because the bound then reflects arithmetic more than data.
 """
 
 import math
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 
@@ -35,8 +37,10 @@ from dfl_unlearn.models.huber_network import HuberNetwork
 ROUNDING_SHARE = 0.01
 """Fraction of the sensitivity above which rounding makes a certificate heuristic."""
 
-NEGLIGIBLE = 1e-9  # epsilon has fewer accurate digits than this
-"""Fraction of the sensitivity below which rounding is ignored."""
+NEGLIGIBLE = 1e-9
+"""Fraction of the sensitivity below which rounding is added but not listed."""
+
+_MARGIN = 1.01  # room in the parameter norm for the rounding errors themselves
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +51,7 @@ class RoundingBound:
         distance: Bound on the rounding distance between the rewound and the retrained
             model (or stack of models); may be infinite.
         ulp: Bound on an ulp of a released parameter.
-        proven: Whether the bound is derived for this kind of model.
+        proven: Whether the bound is derived for this kind of model and this run.
     """
 
     distance: float
@@ -57,7 +61,7 @@ class RoundingBound:
     def add_to_sensitivity(self, sensitivity: float) -> tuple[float, list[Assumption]]:
         """Return the sensitivity including rounding, and its assumptions."""
         if self.distance <= NEGLIGIBLE * sensitivity:
-            return sensitivity, []
+            return sensitivity + self.distance, []
         held = self.distance <= ROUNDING_SHARE * sensitivity
         finite = math.isfinite(self.distance)
         return sensitivity + (self.distance if finite else 0.0), [
@@ -112,13 +116,19 @@ def training_rounding_bound(
     weak_convexity: float | None = None,
     peers: int = 1,
     mixed: int = 0,
+    inverted_steps: int = 0,
+    start_error: float = 0.0,
 ) -> RoundingBound:
     """Bound the rounding error of a rewound and a retrained model.
 
     ``mixed`` is the largest number of models averaged in one mixing; 0 without mixing.
+    A reconstructed checkpoint has ``inverted_steps`` and a ``start_error``.
     """
     epsilon = float(torch.finfo(dtype).eps)
-    radius = _param_norm_bound(start_norm, steps, learning_rate, gradient_bound, decay)
+    start = start_norm + start_error
+    radius = _MARGIN * _param_norm_bound(
+        start, steps, learning_rate, gradient_bound, decay
+    )
     structure = model.structure
     width = model.size
     if structure is not None:
@@ -126,41 +136,63 @@ def training_rounding_bound(
     huber = isinstance(model, HuberNetwork)
     summed = rows + (model.size if clipped else 0) + (32 if huber else 0)
     longest = max(width, summed, mixed) + 8
-    each = math.inf
+    # Autograd adds the gradients of the network's chunks to that of the l2 term.
+    summands = gradient_bound + (decay * radius if huber and decay else 0.0)
+    each = math.inf  # twice the error of one step
     if longest * epsilon < 1:  # gamma_k = k u / (1 - k u), u half an epsilon
         each = (epsilon / (1 - longest * epsilon / 2)) * (
             (width + 8) * learning_rate * smoothness * radius
-            + (summed + 8) * learning_rate * gradient_bound
+            + (summed + 8) * learning_rate * summands
             + (mixed + 4) * radius
         )
+    # An inverted step has two errors too: that of training and that of its residual.
+    inverted = each * _inversion_growth(inverted_steps, learning_rate * smoothness)
     distance = math.inf
-    if math.isfinite(each):
-        # Both runs are perturbed: use the bound for forgetting half the samples with
-        # that gradient.
-        distance = trajectory_sensitivity(
-            rewind_steps=0,
+    proven = huber or (model.convex and structure is not None)
+    if math.isfinite(each) and math.isfinite(inverted):
+        propagated = partial(
+            trajectory_sensitivity,
             steps=steps,
             learning_rate=learning_rate,
             smoothness=smoothness,
             gradient_bound=math.sqrt(peers) * each / learning_rate,
-            forget=1,
             samples=2,
             regime=regime,
             strong_convexity=strong_convexity,
             weak_convexity=weak_convexity,
         )
-    proven = huber or (model.convex and structure is not None)
+        # Both runs are perturbed: use the bound for forgetting half the samples with
+        # that gradient.
+        distance = propagated(rewind_steps=0, forget=1) + propagated(
+            rewind_steps=inverted_steps, forget=0, start_error=inverted
+        )
+        slope = gradient_bound + each / (2 * learning_rate)
+        reach = _param_norm_bound(start + inverted, steps, learning_rate, slope, decay)
+        proven = proven and reach <= radius
     return RoundingBound(distance=distance, ulp=epsilon * radius, proven=proven)
+
+
+def _inversion_growth(steps: int, curvature: float) -> float:
+    """Return the sum of (1 - eta L)^-i over i = 1 .. ``steps``, for eta L given.
+
+    Steps with eta L >= 1 are inverted only if L is an estimate; nothing is added then.
+    """
+    if curvature >= 1:
+        return 0.0
+    if curvature == 0:
+        return float(steps)
+    log = -steps * math.log1p(-curvature)
+    return math.expm1(log) / curvature if log < 700 else math.inf
 
 
 def _param_norm_bound(
     start: float, steps: int, rate: float, gradient_bound: float, decay: float
 ) -> float:
-    """Bound the parameter norm, with a 1 % margin for rounding."""
+    """Bound the parameter norm in exact arithmetic."""
     kept = abs(1 - rate * decay)
     if kept > 1:
         log = steps * math.log(kept)
         grown = math.exp(log) if log < 700 else math.inf
-        return 1.01 * grown * (start + steps * rate * gradient_bound)
+        return grown * (start + steps * rate * gradient_bound)
     pushes = steps if kept == 1 else min(steps, 1 / (1 - kept))
-    return 1.01 * (start + pushes * rate * gradient_bound)
+    return start + pushes * rate * gradient_bound
