@@ -151,6 +151,15 @@ def test_gossip_keeps_the_mean(name):
     assert float((mixed - mixed.mean(0)).norm()) < float((rows - rows.mean(0)).norm())
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_wide_models_mix_bitwise_as_in_one_product(dtype):
+    weights = as_csr(load_topology("erdos-renyi", n=9).weights, dtype)
+    rows = torch.randn(9, 25_013, dtype=dtype, generator=torch.Generator())
+    whole = torch.empty_like(rows)
+    torch.addmm(whole, weights, rows, beta=0, out=whole)
+    assert mix(rows, weights, out=torch.full_like(rows, torch.nan)).equal(whole)
+
+
 def test_forgetting_at_one_peer_leaves_the_first_local_work_of_others_alone():
     config = replace(SHORT, rounds=1, trainer=DSgd(form="cta"), block_peers=2)
     whole = simulate("ring", DATA, "logistic", config)

@@ -12,6 +12,7 @@ from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.models.flat import FlatModel
 
 _LONGEST = 32  # maximum neighbours per row; beyond that the product is dense
+_COLUMNS = 8192  # mixed at a time, so that a row's sum stays in the first-level cache
 
 
 def as_csr(weights: sp.csr_array, dtype: torch.dtype) -> Tensor:
@@ -121,7 +122,11 @@ def mix(
         out = torch.empty_like(params)
     if isinstance(weights, DeviceWeights):
         return weights.into(out, params)
-    return torch.addmm(out, weights, params, beta=0, alpha=1, out=out)
+    if params.shape[1] < 2 * _COLUMNS:
+        return torch.addmm(out, weights, params, beta=0, out=out)
+    for some, to in zip(params.split(_COLUMNS, 1), out.split(_COLUMNS, 1), strict=True):
+        torch.addmm(to, weights, some, beta=0, out=to)
+    return out
 
 
 def average(

@@ -2,24 +2,36 @@
 
 #define BAND 8 /* input vectors multiplied by the listed deltas at a time */
 
+/* Bytes that have not been prefetched yet */
+typedef struct {
+    const char *at, *end;
+} Span;
+
 /* The data needed next, prefetched incrementally between sums. */
 typedef struct {
     const char *rows[BLOCK];
     int64_t count, bytes, row, at;
-    const char *theta, *end; /* the remaining parameters of the next peer */
+    Span theta, velocity; /* of the next peer; of this one */
 } Coming;
+
+INLINE void fetch_from(Span *span, int lines)
+{
+    for (int i = 0; i < lines && span->at < span->end; i++, span->at += 64)
+        __builtin_prefetch(span->at, 0, 1);
+}
 
 INLINE void fetch(Coming *next, int64_t lines)
 {
-    for (int i = 0; i < 2 && next->theta < next->end; i++, next->theta += 64)
-        __builtin_prefetch(next->theta, 0, 1);
-    if (next->row >= next->count)
-        return;
-    const int64_t end = smaller(next->at + 64 * lines, next->bytes);
-    for (int64_t at = next->at; at < end; at += 64)
-        __builtin_prefetch(next->rows[next->row] + at, 0, 2);
-    next->at = end < next->bytes ? end : 0;
-    next->row += !next->at;
+    if (next->velocity.at < next->velocity.end)
+        fetch_from(&next->velocity, 8);
+    else
+        fetch_from(&next->theta, next->velocity.end ? 8 : 2);
+    for (; lines > 0 && next->row < next->count; next->row += !next->at) {
+        const int64_t end = smaller(next->at + 64 * lines, next->bytes);
+        for (int64_t at = next->at; at < end; at += 64, lines--)
+            __builtin_prefetch(next->rows[next->row] + at, 0, 2);
+        next->at = end < next->bytes ? end : 0;
+    }
 }
 
 static void linear_memory(Memory *memory, Layer *l, REAL *theta)

@@ -272,8 +272,10 @@ static void expect(const Model *m, Work *w, Batch batch, int64_t from)
     Coming *next = &w->next;
     next->bytes = w->layers->size * m->bytes;
     next->count = smaller(BLOCK, batch.slots - from), next->row = next->at = 0;
-    for (int64_t b = 0; b < next->count; b++)
+    for (int64_t b = 0; b < next->count; b++) {
         next->rows[b] = m->inputs + batch.index[from + b] * next->bytes;
+        __builtin_prefetch(m->labels + batch.index[from + b], 0, 2);
+    }
 }
 
 /* Run a block forward and backward; return `loss` plus the loss of its samples. */
@@ -335,6 +337,11 @@ INLINE REAL *row_of(Slot slot, int64_t i)
     return slot.at ? slot.at + i * slot.stride : 0;
 }
 
+INLINE Span span_of(const Model *m, const REAL *row)
+{
+    return (Span){(const char *)row, row ? (const char *)(row + m->size) : 0};
+}
+
 /* Run all steps of peers `thread`, `thread + threads`, ..., one peer at a time. */
 void train(const Model *m, Work *w, const Rule *rule, const Peers *peers,
            const Batch *batches, int64_t count, int64_t thread, int64_t threads)
@@ -349,9 +356,9 @@ void train(const Model *m, Work *w, const Rule *rule, const Peers *peers,
                       .velocity = row_of(peers->velocity, i),
                       .squares = scale > 0 ? row_of(peers->squares, i) : 0};
         memcpy(w->theta, row_of(peers->theta, i), m->size * sizeof(REAL));
-        w->next.theta = w->next.end = (char *)row_of(peers->theta, i + threads);
-        if (i + threads < batches[0].peers)
-            w->next.end += m->size * sizeof(REAL);
+        const int last = i + threads >= batches[0].peers;
+        w->next.theta = span_of(m, last ? 0 : row_of(peers->theta, i + threads));
+        w->next.velocity = span_of(m, how.velocity);
         for (int64_t s = 0; s < count && i < batches[s].peers; s++) {
             const Batch next = s + 1 < count && i < batches[s + 1].peers
                                    ? of_peer(batches[s + 1], i)
