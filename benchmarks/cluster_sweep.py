@@ -1,8 +1,14 @@
 """Speed-up of a sweep of 200 small cases on two one-core nodes over one node.
 
 The nodes are network namespaces on this machine, each pinned to a core, so the script
-needs root. The head and the driver share those cores. A time covers all of
-``run_sweep``: joining, starting workers, planning and writing the tables.
+needs root. It uses two cores, and the head and the driver need their share of them.
+There are therefore two baselines with one node:
+
+- ``one core``: the head and the driver share the node's core, as on a single machine.
+- ``spare core``: they also have the second core. This understates the speed-up, since
+  both sides then use two cores.
+
+A time covers all of ``run_sweep``: joining, starting workers, planning and the tables.
 
     sudo python benchmarks/cluster_sweep.py
 """
@@ -37,9 +43,17 @@ assert not failed_cases(sys.argv[1])
 """
 
 
-def seconds(cluster: NamespaceCluster, folder: str, cases: int) -> float:
-    """Return the duration of one sweep on the nodes that are running."""
-    code, output = cluster.run("-c", SWEEP, folder, cases, RAY_ADDRESS=ADDRESS)
+def seconds(cases: int, *, head: list[int], nodes: list[int]) -> float:
+    """Return the duration of a sweep on a new cluster with these processor cores."""
+    usual = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, head)  # inherited by the head and the driver
+    try:
+        with NamespaceCluster() as cluster:
+            for k, core in enumerate(nodes, start=1):
+                cluster.start(k, core=core)
+            code, output = cluster.run("-c", SWEEP, "sweep", cases, RAY_ADDRESS=ADDRESS)
+    finally:
+        os.sched_setaffinity(0, usual)
     if code:
         raise SystemExit(output)
     return float(output.split()[-1])
@@ -50,18 +64,18 @@ def main() -> None:
     parser.add_argument("--cases", type=int, default=200)
     parser.add_argument("--repeats", type=int, default=3)
     args = parser.parse_args()
-    cores, rows = sorted(os.sched_getaffinity(0)), []
+    both, rows = sorted(os.sched_getaffinity(0))[:2], []
+    layouts = {
+        "one core": {"head": both[:1], "nodes": both[:1]},
+        "spare core": {"head": both, "nodes": both[:1]},
+        "two nodes": {"head": both, "nodes": both},
+    }
     for _ in range(args.repeats):
-        with NamespaceCluster() as cluster:
-            row = {}
-            for k, name in ((1, "one"), (2, "two")):
-                cluster.start(k, core=cores[k - 1])
-                row[name] = seconds(cluster, name, args.cases)
-            rows.append(row | {"ratio": row["one"] / row["two"]})
-            print(
-                "one node {one:.1f} s, two {two:.1f} s: {ratio:.2f}".format(**rows[-1])
-            )
-    print(f"median speed-up {statistics.median(row['ratio'] for row in rows):.2f}")
+        rows.append({k: seconds(args.cases, **cores) for k, cores in layouts.items()})
+        print(*(f"{k}: {x:.1f} s" for k, x in rows[-1].items()), sep=", ", flush=True)
+    for baseline in ("one core", "spare core"):
+        ratio = statistics.median(row[baseline] / row["two nodes"] for row in rows)
+        print(f"median speed-up over {baseline}: {ratio:.2f}")
     write_table("cluster_sweep", rows)
 
 
