@@ -450,6 +450,8 @@ class Certificate:
                 f"no guarantee: nominal {pair} would hold only if the listed issues "
                 "were resolved"
             )
+        if self.status == "exact":
+            return f"guarantee: indistinguishable (ε = δ = 0) from {self.reference}"
         edge = "; order grid exhausted: bound may be loose" * self.order_at_edge
         return f"guarantee: {pair} indistinguishability from {self.reference}{edge}"
 

@@ -55,10 +55,12 @@ class Reach:
         if self.everybody is None:
             return f"{self.reached} of {self.peers} peers {end}"
         first = f"all peers by round {self.everybody}"
-        low, high = (f"{percent / self.peers:.3g} %" for percent in (10, 50))
-        held = f"every model has received at least {low} of the total effect"
+        low, high, even = (f"{x / self.peers:.3g} %" for x in (10, 50, 100))
+        shares = f"every peer's share reached {low}"
         if self.tenth is None:
-            return f"{first}, but not {held} {end}"
-        if self.half is None:
-            return f"{first}; {held} by round {self.tenth}, but not {high} {end}"
-        return f"{first}; {held} by round {self.tenth}, and {high} by round {self.half}"
+            shares = f"not {shares} {end}"
+        elif self.half is None:
+            shares += f" by round {self.tenth}, but not {high} {end}"
+        else:
+            shares += f" by round {self.tenth} and {high} by round {self.half}"
+        return f"{first}; {shares} (equal shares would be {even})"

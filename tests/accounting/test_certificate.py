@@ -143,7 +143,7 @@ def test_exact_means_zero_and_no_noise():
     given = exact()
     assert given.status == "exact"
     assert (given.epsilon, given.delta) == (0, 0)
-    assert "(ε, δ) = (0, 0)" in str(given)
+    assert "guarantee: indistinguishable (ε = δ = 0) from" in str(given)
     assert "noise: none" in str(given)
     with pytest.raises(InvalidArgumentError, match="epsilon: must be 0"):
         exact(epsilon=1.0, delta=1e-5)

@@ -18,20 +18,21 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-TENTH = "every model has received at least 3.33 % of the total effect"
+TENTH = "all peers by round 4; every peer's share reached 3.33 % by round 7"
+EQUAL = "(equal shares would be 33.3 %)"
 
 
 @pytest.mark.parametrize(
     ("count", "words"),
     [
         (1, "2 of 3 peers by the last round (1)"),
-        (2, f"all peers by round 4, but not {TENTH} by the last round (4)"),
         (
-            3,
-            f"all peers by round 4; {TENTH} by round 7, but not 16.7 % by the last "
-            "round (7)",
+            2,
+            "all peers by round 4; not every peer's share reached 3.33 % by the "
+            f"last round (4) {EQUAL}",
         ),
-        (4, f"all peers by round 4; {TENTH} by round 7, and 16.7 % by round 21"),
+        (3, f"{TENTH}, but not 16.7 % by the last round (7) {EQUAL}"),
+        (4, f"{TENTH} and 16.7 % by round 21 {EQUAL}"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

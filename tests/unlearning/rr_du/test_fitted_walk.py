@@ -53,7 +53,7 @@ def test_the_start_goes_from_the_initial_to_the_trained_model_as_epsilon_grows()
         noisy.state.params[0], run.model.init(run.rng), atol=0.02
     )
     np.testing.assert_allclose(clear.state.params[0], run.state.mean(), atol=0.002)
-    assert "hardly depends on ε" in str(noisy)
+    assert "costs little accuracy" in str(noisy)
     assert "note" not in clear.info
 
 

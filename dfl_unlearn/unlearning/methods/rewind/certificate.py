@@ -320,7 +320,7 @@ def retraining_certificate(
             value="retain set only",
             source="proven",
             note="all steps are repeated from the initial parameters, with the "
-            "original batches; the forgotten samples' positions stay empty",
+            "original batches minus the forgotten samples",
         ),
         *(each for each in broken if each.state == "violated"),
     )
