@@ -47,7 +47,7 @@ from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.formats.data_directory import search_folders
 from dfl_unlearn.engine.rounds.evaluation_history import versions
 from dfl_unlearn.errors import MissingDataError
-from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
 from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS
 from dfl_unlearn.unlearning.contracts import baselines, protocols, unlearners
 

@@ -75,11 +75,11 @@ from dfl_unlearn.models.modules.validation import (
     has_dropout,
 )
 from dfl_unlearn.models.modules.vmap_recurrent import add_initial_state_hooks
-from dfl_unlearn.models.sequential.convnet_recognition import recognize_conv_stack
-from dfl_unlearn.models.sequential.loss_constants import (
+from dfl_unlearn.models.sequential.convex_loss_constants import (
     clipped_gradient_bound,
     convex_constants,
 )
+from dfl_unlearn.models.sequential.convnet_recognition import recognize_conv_stack
 from dfl_unlearn.models.sequential.parameter_layout import (
     LinearLayer,
     LinearStack,
@@ -736,8 +736,8 @@ class FlatModel:
         Returns:
             ``strong_convexity``, ``smoothness``, ``gradient_bound`` and
             ``hessian_lipschitz`` as far as they hold
-            (``models/sequential/loss_constants.py`` has the formulas); for a model that
-            is not convex at most ``gradient_bound``, by clipping.
+            (``models/sequential/convex_loss_constants.py`` has the formulas); for a
+            model that is not convex at most ``gradient_bound``, by clipping.
         """
         validate.number(radius=radius, above=0)
         if clip_norm is not None:

@@ -59,7 +59,9 @@ class _PairedUnits(nn.Module):
         return F.smooth_l1_loss(z, zero, reduction="none", beta=self.beta)
 
 
-def _capped_logistic_loss(outputs: Tensor, labels: Tensor, *, cap: float) -> Tensor:
+def _slope_capped_logistic_loss(
+    outputs: Tensor, labels: Tensor, *, cap: float
+) -> Tensor:
     """Return the logistic loss, ``(B,)``, continued linearly from slope ``cap`` on."""
     # Only a sign, so that no label can scale the gradient beyond G.
     margin = torch.where(labels > 0, outputs, -outputs)
@@ -73,7 +75,9 @@ class HuberNetwork(FlatModel):
 
     def __init__(self, units: _PairedUnits, slope_cap: float, l2: float) -> None:
         """Wrap the hidden layer."""
-        super().__init__(units, partial(_capped_logistic_loss, cap=slope_cap), l2=l2)
+        super().__init__(
+            units, partial(_slope_capped_logistic_loss, cap=slope_cap), l2=l2
+        )
         self.one_output = SingleOutput(meaning="logit", column=False)
         self._cap, self._beta, self._width = slope_cap, units.beta, len(units.weight)
 

@@ -59,8 +59,7 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     lines = [
         f"INFLUENCE  Effect of {who}'s data on the models{MEASURED[trace.mode]}",
         f"  Rows group the peers by their distance from {who}, in hops.",
-        "  Values are the mean share of the total effect per peer "
-        f"({1 / len(trained.topology.members):.2%} if it is spread evenly).",
+        "  Each value is one peer's share of the total effect, averaged over the row.",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):

@@ -24,8 +24,8 @@ from dfl_unlearn.engine.events.scheduler import EventPlanner
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.tracing.batch_derivatives import BatchLoss
-from dfl_unlearn.tracing.replay import Replay, TracedSamples
 from dfl_unlearn.tracing.round_derivative import Change
+from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
 
 Floats = NDArray[np.float64]
 

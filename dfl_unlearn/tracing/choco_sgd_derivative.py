@@ -12,8 +12,8 @@ from torch import Tensor
 from dfl_unlearn.engine.rounds.local_training import peer_trainer_rng
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
-from dfl_unlearn.tracing.replay import Replay, TracedSamples
 from dfl_unlearn.tracing.round_derivative import Change, LocalDerivative
+from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
 
 
 class RandomKRound:

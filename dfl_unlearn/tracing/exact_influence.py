@@ -81,9 +81,9 @@ from dfl_unlearn.tracing.influence_trace import (
     mixing_power,
 )
 from dfl_unlearn.tracing.light_cone import event_mixing_traces, push_sum_masses
-from dfl_unlearn.tracing.replay import Replay, TracedSamples
 from dfl_unlearn.tracing.round_derivative import Reversible
 from dfl_unlearn.tracing.save_traces import load_influence
+from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
 from dfl_unlearn.tracing.supported_trainers import (
     build_round_derivative,
     check_differentiable,

@@ -15,8 +15,8 @@ from torch import Tensor
 from dfl_unlearn.engine.failures.push_sum_mass import push_sum_matrices
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.push_sum import FLOOR, MASS, PushSum
-from dfl_unlearn.tracing.replay import Replay, TracedSamples
 from dfl_unlearn.tracing.round_derivative import Change, LocalDerivative
+from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
 
 
 class PushSumRound:

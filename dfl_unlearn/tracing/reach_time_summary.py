@@ -56,7 +56,7 @@ class Reach:
             return f"{self.reached} of {self.peers} peers {end}"
         first = f"all peers by round {self.everybody}"
         low, high, even = (f"{x / self.peers:.3g} %" for x in (10, 50, 100))
-        shares = f"every peer's share reached {low}"
+        shares = f"every peer's share passed {low}"
         if self.tenth is None:
             shares = f"not {shares} {end}"
         elif self.half is None:

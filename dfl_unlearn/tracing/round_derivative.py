@@ -33,7 +33,7 @@ from torch import Tensor
 
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.tracing.batch_derivatives import BatchDerivatives, BatchLoss
-from dfl_unlearn.tracing.replay import LocalStep, Replay, TracedSamples
+from dfl_unlearn.tracing.state_reconstruction import LocalStep, Replay, TracedSamples
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

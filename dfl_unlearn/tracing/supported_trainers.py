@@ -19,12 +19,12 @@ from dfl_unlearn.tracing.async_round_derivative import EventRound
 from dfl_unlearn.tracing.choco_sgd_derivative import RandomKRound
 from dfl_unlearn.tracing.influence_trace import InfluenceMode
 from dfl_unlearn.tracing.push_sum_derivative import PushSumRound
-from dfl_unlearn.tracing.replay import Replay, TracedSamples
 from dfl_unlearn.tracing.round_derivative import (
     DSgdRound,
     GradientTrackingRound,
     RoundDerivative,
 )
+from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
 from dfl_unlearn.tracing.through_joins import StagedDSgdRound, StagedReplay
 
 _LINEAR: tuple[Gap, ...] = ("trainer", "tracker", "weights", "updates", "augmentation")

@@ -21,8 +21,8 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.engine.training.loop import initial_state, state_after_join
-from dfl_unlearn.tracing.replay import Replay, TracedSamples
 from dfl_unlearn.tracing.round_derivative import Change, DSgdRound
+from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
 
 
 def replay_of(run: TrainedRun) -> Replay:

@@ -34,7 +34,9 @@ from dfl_unlearn.models.standalone_module import standalone_module
 from dfl_unlearn.registry import JoinedRegistry, Registry
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.certificates.noise_modes import requests_with_seeded_noise
+from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
+    requests_with_seeded_noise,
+)
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.requests.delivery_progress import RequestProgress, Residual

@@ -18,7 +18,7 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-TENTH = "all peers by round 4; every peer's share reached 3.33 % by round 7"
+TENTH = "all peers by round 4; every peer's share passed 3.33 % by round 7"
 EQUAL = "(equal shares would be 33.3 %)"
 
 
@@ -28,7 +28,7 @@ EQUAL = "(equal shares would be 33.3 %)"
         (1, "2 of 3 peers by the last round (1)"),
         (
             2,
-            "all peers by round 4; not every peer's share reached 3.33 % by the "
+            "all peers by round 4; not every peer's share passed 3.33 % by the "
             f"last round (4) {EQUAL}",
         ),
         (3, f"{TENTH}, but not 16.7 % by the last round (7) {EQUAL}"),

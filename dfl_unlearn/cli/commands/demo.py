@@ -38,7 +38,7 @@ and the label 0.
 Peer 3's data must then be unlearned (this is request r0). Four protocols are compared:
   newton-fisher  Newton steps on the remaining data, plus noise
   rr-du          randomized-restart decentralized unlearning: noise, then \
-training on a random walk
+random-walk training
   fine-tune      further training on the remaining data
   retrain        training from scratch on the remaining data"""
 
@@ -84,8 +84,8 @@ def _print_exact_unlearning(result: "ProtocolComparison") -> None:
 
     table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
     heading = (
-        "EXACT UNLEARNING of the same peer in a least-squares model; fast-retrain "
-        "solves it from scratch"
+        "EXACT UNLEARNING from a least-squares model with one-shot-newton (baseline: "
+        "fast-retrain)"
     )
     print_paragraph([heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)])
 
@@ -99,7 +99,7 @@ def _describe_one_shot(result: "ProtocolComparison") -> str:
         "With one-shot-newton, peer 3 subtracted its samples from the precomputed XᵀX "
         f"and Xᵀy, and broadcast the new model in {outcome.cost.messages} messages. "
         f"That model {'is bitwise equal to' if equal else 'DIFFERS from'} the "
-        "retrained one."
+        "retrained reference."
     )
 
 

@@ -21,7 +21,7 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     topology_influence_chart,
 )
 from dfl_unlearn.reporting.html.text_formatting import as_sentence
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.series import (
     Series,
     evenly_spaced_indices,
     format_hops,

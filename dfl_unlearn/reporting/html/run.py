@@ -18,7 +18,9 @@ from dfl_unlearn.reporting.html.runs import (
     settings,
     training,
 )
-from dfl_unlearn.reporting.results.figures.recovery_curves import recovery_of_outcomes
+from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
+    recovery_of_outcomes,
+)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
 

@@ -43,13 +43,16 @@ from dfl_unlearn.reporting.html.sweeps.tables import (
 )
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.benchmark_trials import NOT_APPLICABLE
-from dfl_unlearn.reporting.results.figures.recovery_curves import recovery_of_sweep
-from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines, axis_value_text
-from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
+from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
+from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
+    SweepLines,
+    axis_value_text,
+)
+from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
     spectral_gap_panels,
 )
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names

@@ -24,7 +24,7 @@ from dfl_unlearn.reporting.plots._style import (
 )
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import keep_rows
-from dfl_unlearn.reporting.results.figures.method_styles import (
+from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )

@@ -22,13 +22,13 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figures.correction_dilution import (
+from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
     ChangeShares,
     ForgetLosses,
     forget_losses_during_gossip,
     remaining_correction_fractions,
 )
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.series import (
     evenly_spaced_indices,
     series_rows,
 )

@@ -28,7 +28,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figures.pairwise_privacy import (
+from dfl_unlearn.reporting.results.figure_data.pairwise_privacy import (
     PrivacyByPeer,
     privacy_by_peer,
 )

@@ -25,14 +25,14 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     scale_length_to_font,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figures.recovery_curves import (
+from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
     METRICS,
     RecoveryPanel,
     panels_in_rows,
     recovery_of_outcomes,
     recovery_rows,
 )
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.series import (
     format_seeds,
     label_with_guarantee,
 )

@@ -34,7 +34,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_to_width,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figures.influence import (
+from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     influence_fraction_rows,
     influence_scale_floor,

@@ -35,15 +35,15 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrapped_row_labels,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figures.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
+from dfl_unlearn.reporting.results.figure_data.series import (
     CLAIM_WORDS,
     PeerRange,
     Series,
     series_rows,
     suits_log_axis,
 )
-from dfl_unlearn.reporting.results.figures.training import (
+from dfl_unlearn.reporting.results.figure_data.training import (
     ConsensusCurve,
     ScoreCurves,
     consensus_distance_curve,

@@ -22,8 +22,8 @@ from dfl_unlearn.reporting.results.benchmark_trials import (
     is_request_axis,
     read_trials,
 )
-from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.figures.sweep_labels import axis_display_names
+from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figure_data.sweep_labels import axis_display_names
 from dfl_unlearn.reporting.results.forgetting_note import forgetting_note
 from dfl_unlearn.reporting.results.protocol_comparison import (
     COSTS,

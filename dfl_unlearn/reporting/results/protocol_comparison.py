@@ -20,7 +20,10 @@ from dfl_unlearn.engine.training.convergence_warnings import (
 )
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
-from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS, certificate_status
+from dfl_unlearn.reporting.results.figure_data.series import (
+    CLAIM_WORDS,
+    certificate_status,
+)
 from dfl_unlearn.reporting.results.forgetting_note import outcome_forgetting_note
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -174,10 +177,13 @@ class ComparisonTable:
         }.get(column.metric, f"{column.title} was {before}")
         parts = _describe_protocols_per_value(column, tried)
         if all(row.name != "retrain" for row in tried):
-            again = [row for row in self.rows if row.world == "reference"]
-            parts += [
-                f"{_format_rounded(column, row)} after retraining" for row in again
+            said = [
+                _format_rounded(column, r) for r in tried if r.name == "fast-retrain"
             ]
+            again = [
+                _format_rounded(column, r) for r in self.rows if r.world == "reference"
+            ]
+            parts += [f"{x} after retraining" for x in again if x not in said]
         return f"Forgetting {self.what}: {start} before unlearning; {'; '.join(parts)}."
 
 

@@ -15,7 +15,7 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.view import evaluate_outcomes
-from dfl_unlearn.reporting.results.figures.method_styles import (
+from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )

@@ -30,7 +30,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.tracing.influence_trace import resolvent_weights
-from dfl_unlearn.tracing.replay import Replay
+from dfl_unlearn.tracing.state_reconstruction import Replay
 from dfl_unlearn.tracing.supported_trainers import check_differentiable
 
 _TINY = 1e-12  # avoids an error for parameters that no sample affects

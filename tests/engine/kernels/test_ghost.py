@@ -21,7 +21,7 @@ from dfl_unlearn.engine.kernels.ghost_clipping import GhostGradient
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.simulation.simulator import continue_training, retrain
-from dfl_unlearn.tracing.replay import Replay
+from dfl_unlearn.tracing.state_reconstruction import Replay
 
 pytestmark = pytest.mark.long  # Opacus takes seconds to import
 

@@ -12,7 +12,7 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     topology_influence_chart,
 )
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figures.influence import (
+from dfl_unlearn.reporting.results.figure_data.influence import (
     influence_scale_floor,
     log_spaced_trace_rows,
 )

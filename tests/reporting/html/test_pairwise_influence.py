@@ -9,8 +9,10 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
 from dfl_unlearn.reporting.plots import draw
 from dfl_unlearn.reporting.report import report_page
-from dfl_unlearn.reporting.results.figures import influence_matrix as sources
-from dfl_unlearn.reporting.results.figures.influence_matrix import pairwise_influence
+from dfl_unlearn.reporting.results.figure_data import influence_matrix as sources
+from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
+    pairwise_influence,
+)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology

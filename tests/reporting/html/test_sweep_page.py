@@ -25,11 +25,11 @@ from dfl_unlearn.reporting.html.sweep import sweep_page
 from dfl_unlearn.reporting.html.sweeps import explorer, tables
 from dfl_unlearn.reporting.html.sweeps.markers_and_menus import COLOURS
 from dfl_unlearn.reporting.report import write_report
-from dfl_unlearn.reporting.results.figures.sweep_data import (
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
     format_axis_values,
 )
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
 from dfl_unlearn.reporting.results.sweep_view import SweepView

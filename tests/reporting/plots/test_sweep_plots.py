@@ -18,8 +18,10 @@ from dfl_unlearn.reporting.plots.sweeps import (
     privacy_utility,
     save_sweep_figures,
 )
-from dfl_unlearn.reporting.results.figures.method_styles import method_styles
-from dfl_unlearn.reporting.results.figures.sweep_metric_curves import choose_axis_scale
+from dfl_unlearn.reporting.results.figure_data.method_styles import method_styles
+from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
+    choose_axis_scale,
+)
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 EPSILON = "unlearning.0.epsilon"

@@ -1,12 +1,12 @@
 import pytest
 from results.sweep_samples import privacy_sweep
 
-from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines
-from dfl_unlearn.reporting.results.figures.sweep_labels import axis_display_names
-from dfl_unlearn.reporting.results.figures.sweep_metric_curves import (
+from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
+from dfl_unlearn.reporting.results.figure_data.sweep_labels import axis_display_names
+from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     protocol_curves_along_axis,
 )
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
 from dfl_unlearn.reporting.results.sweep_view import SweepView

@@ -25,7 +25,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import DistanceOverGradients
 from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
-from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
+from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 
 REQUEST = ForgetRequest.whole_peer(1)
 

@@ -22,7 +22,10 @@ from dfl_unlearn.engine.messages.training_exposure import (
 from dfl_unlearn.evaluation.audits.save_results import load_audits
 from dfl_unlearn.reporting.html import glossary
 from dfl_unlearn.reporting.html import text_formatting as wording
-from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS, certificate_status
+from dfl_unlearn.reporting.results.figure_data.series import (
+    CLAIM_WORDS,
+    certificate_status,
+)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     pre_request_training_rounds,

@@ -13,11 +13,11 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     category_axis,
     mean_with_range_whiskers,
 )
-from dfl_unlearn.reporting.results.figures.retraining_gap import (
+from dfl_unlearn.reporting.results.figure_data.retraining_gap import (
     RetrainingGaps,
     retraining_gaps,
 )
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.series import (
     CLAIM_WORDS,
     PeerRange,
     certificate_status,

@@ -32,7 +32,7 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     share_decoding_params,
 )
 from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
-from dfl_unlearn.reporting.results.figures.influence import (
+from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     arrival_rounds,
     influence_by_peer_and_round,
@@ -40,7 +40,7 @@ from dfl_unlearn.reporting.results.figures.influence import (
     log_spaced_trace_rows,
     mean_influence_by_hop,
 )
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.series import (
     Integers,
     Series,
     format_hops,

@@ -22,7 +22,9 @@ from dfl_unlearn.reporting.html.document import (
     json_script_element,
 )
 from dfl_unlearn.reporting.html.runs import influence, interactive_topology, training
-from dfl_unlearn.reporting.results.figures.influence_matrix import pairwise_influence
+from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
+    pairwise_influence,
+)
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 

@@ -13,12 +13,12 @@ from dfl_unlearn._core.peer_names import peer_labels
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
 from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
 from dfl_unlearn.reporting.plots.topology import node_positions
-from dfl_unlearn.reporting.results.figures.influence import (
+from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     influence_scale_floor,
     log_spaced_trace_rows,
 )
-from dfl_unlearn.reporting.results.figures.influence_matrix import (
+from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
     PairwiseInfluence,
     first_arrival_rounds,
 )

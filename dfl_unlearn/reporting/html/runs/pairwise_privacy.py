@@ -8,11 +8,11 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     BAR_BELOW,
     coloured_network,
 )
-from dfl_unlearn.reporting.results.figures.pairwise_privacy import (
+from dfl_unlearn.reporting.results.figure_data.pairwise_privacy import (
     PrivacyByPeer,
     privacy_by_peer,
 )
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.series import (
     evenly_spaced_indices,
     format_hops,
 )

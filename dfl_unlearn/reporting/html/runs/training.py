@@ -22,8 +22,11 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     mean_with_range_whiskers,
     status_marker,
 )
-from dfl_unlearn.reporting.results.figures.series import Series, evenly_spaced_indices
-from dfl_unlearn.reporting.results.figures.training import (
+from dfl_unlearn.reporting.results.figure_data.series import (
+    Series,
+    evenly_spaced_indices,
+)
+from dfl_unlearn.reporting.results.figure_data.training import (
     ScoreCurves,
     consensus_distance_curve,
     score_curves_on_test_set,

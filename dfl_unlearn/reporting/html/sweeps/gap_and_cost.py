@@ -21,7 +21,7 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     round_for_chart,
     wrap_legend_name,
 )
-from dfl_unlearn.reporting.results.figures.sweep_data import (
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     Group,
     SweepLines,
     label_with_status,

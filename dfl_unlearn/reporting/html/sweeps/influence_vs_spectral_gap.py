@@ -12,8 +12,8 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     layout_with_legend_below,
     round_for_chart,
 )
-from dfl_unlearn.reporting.results.figures.series import suits_log_axis
-from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
+from dfl_unlearn.reporting.results.figure_data.series import suits_log_axis
+from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
     GapPanel,
     NetworkPoint,
 )

@@ -27,13 +27,13 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     round_for_chart,
     wrap_legend_name,
 )
-from dfl_unlearn.reporting.results.figures.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figures.sweep_data import (
+from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SummaryLine,
     SweepCurve,
     label_with_status,
 )
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     PrivacyPanel,
     panels_with_epsilon,
 )

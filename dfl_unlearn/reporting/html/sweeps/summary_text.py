@@ -13,18 +13,18 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     percent,
 )
 from dfl_unlearn.reporting.html.text_formatting import SCOPES
-from dfl_unlearn.reporting.results.figures.series import format_seeds
-from dfl_unlearn.reporting.results.figures.sweep_data import (
+from dfl_unlearn.reporting.results.figure_data.series import format_seeds
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     UTILITY,
     CombinedGuarantee,
     SeedStatistics,
     SweepLines,
 )
-from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
+from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
     GapPanel,
 )
-from dfl_unlearn.reporting.results.figures.sweep_labels import chooses_protocol
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import PrivacyPanel
+from dfl_unlearn.reporting.results.figure_data.sweep_labels import chooses_protocol
+from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import PrivacyPanel
 
 # A setting, and the protocols that guarantee the same epsilon there.
 _Rivals = tuple[PrivacyPanel, dict[str, tuple[CombinedGuarantee, SeedStatistics]]]

@@ -20,7 +20,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     text_height,
     wrap_to_width,
 )
-from dfl_unlearn.reporting.results.figures.sweep_data import MOST_PANELS
+from dfl_unlearn.reporting.results.figure_data.sweep_data import MOST_PANELS
 
 
 def setting_panels(

@@ -151,8 +151,8 @@ def save_figure(figure: Figure, path: str | Path, *, dpi: int = 300) -> Path:
     if format in FORMATS:
         data = render(figure, format, dpi)
     elif path.suffix.lower() == ".csv" and isinstance(figure, PaperFigure):
-        frame = figure.frame().astype(object).rename(columns=_as_plain_text)
-        frame[:] = np.frompyfunc(_as_plain_text, 1, 1)(frame.to_numpy())
+        frame = figure.frame().astype(object).rename(columns=_escape_formula_if_text)
+        frame[:] = np.frompyfunc(_escape_formula_if_text, 1, 1)(frame.to_numpy())
         data = frame.to_csv(index=False, lineterminator="\n").encode()
     else:
         raise InvalidArgumentError(
@@ -182,7 +182,7 @@ def save_figure(figure: Figure, path: str | Path, *, dpi: int = 300) -> Path:
     return path
 
 
-def _as_plain_text(value: Any) -> Any:
+def _escape_formula_if_text(value: Any) -> Any:
     return escape_formula(value) if isinstance(value, str) else value
 
 

@@ -31,10 +31,10 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     format_value_axis,
 )
-from dfl_unlearn.reporting.results.figures.series import suits_log_axis
-from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines
-from dfl_unlearn.reporting.results.figures.sweep_filters import Where
-from dfl_unlearn.reporting.results.figures.sweep_influence_vs_spectral_gap import (
+from dfl_unlearn.reporting.results.figure_data.series import suits_log_axis
+from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
     GapPanel,
     spectral_gap_panels,
 )

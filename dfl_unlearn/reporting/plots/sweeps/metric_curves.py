@@ -37,9 +37,12 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     format_seed_count,
     format_value_axis,
 )
-from dfl_unlearn.reporting.results.figures.series import label_with_guarantee
-from dfl_unlearn.reporting.results.figures.sweep_data import SweepLines, axis_value_text
-from dfl_unlearn.reporting.results.figures.sweep_metric_curves import (
+from dfl_unlearn.reporting.results.figure_data.series import label_with_guarantee
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
+    SweepLines,
+    axis_value_text,
+)
+from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     AxisCurves,
     AxisScale,
     heat_map_grids_by_protocol,

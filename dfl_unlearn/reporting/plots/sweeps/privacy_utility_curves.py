@@ -28,16 +28,16 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     format_seed_count,
     format_value_axis,
 )
-from dfl_unlearn.reporting.results.figures.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figures.series import series_rows
-from dfl_unlearn.reporting.results.figures.sweep_data import (
+from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
+from dfl_unlearn.reporting.results.figure_data.series import series_rows
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     UTILITY,
     SweepCurve,
     SweepLines,
     label_with_status,
 )
-from dfl_unlearn.reporting.results.figures.sweep_filters import Where
-from dfl_unlearn.reporting.results.figures.sweep_privacy_utility import (
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     PrivacyPanel,
     panels_with_epsilon,
     utility_vs_epsilon_panels,

@@ -53,10 +53,10 @@ def certificate_in_network(
         group_size=claim.group_size,
         scope=claim.scope,
         epsilon=_max_if_all_known(
-            _proven_or_nominal(c.epsilon, c.nominal_epsilon) for c in claims
+            _proven_or_nominal_value(c.epsilon, c.nominal_epsilon) for c in claims
         ),
         delta=_max_if_all_known(
-            _proven_or_nominal(c.delta, c.nominal_delta) for c in claims
+            _proven_or_nominal_value(c.delta, c.nominal_delta) for c in claims
         ),
         sensitivity=claim.sensitivity,
         bound=claim.bound,
@@ -71,7 +71,9 @@ def certificate_in_network(
     )
 
 
-def _proven_or_nominal(known: float | None, nominal: float | None) -> float | None:
+def _proven_or_nominal_value(
+    known: float | None, nominal: float | None
+) -> float | None:
     return nominal if known is None else known
 
 

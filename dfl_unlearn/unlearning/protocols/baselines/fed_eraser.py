@@ -35,7 +35,7 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.replay import Replay
+from dfl_unlearn.tracing.state_reconstruction import Replay
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     LocalRounds,

@@ -32,7 +32,7 @@ from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     why_dsgd_theory_fails,
 )
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.tracing.replay import Replay
+from dfl_unlearn.tracing.state_reconstruction import Replay
 
 _HARMLESS: tuple[Gap, ...] = ("steps", "rounding", "augmentation", "updates")
 

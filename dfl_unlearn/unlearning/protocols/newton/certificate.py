@@ -17,12 +17,12 @@ from dfl_unlearn.unlearning.certificates.adaptive_requests import (
     is_adaptive_not_covered_by_dp,
     total_privacy_loss,
 )
-from dfl_unlearn.unlearning.certificates.noise_modes import NOT_REPEATABLE
 from dfl_unlearn.unlearning.certificates.rounding_margin import (
     ROUNDING_SHARE,
     rounding_assumption,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
+from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import NOT_REPEATABLE
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
 from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
 from dfl_unlearn.unlearning.protocols.newton.variant import Correction, NewtonVariant

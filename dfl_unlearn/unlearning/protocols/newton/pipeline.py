@@ -29,16 +29,16 @@ from dfl_unlearn.unlearning.certificates.adaptive_requests import (
     is_adaptive_not_covered_by_dp,
 )
 from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import check_is_dsgd
-from dfl_unlearn.unlearning.certificates.noise_modes import (
-    reject_secure_after_seeded,
-    secure_noise_assumptions,
-)
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_multiple_peers,
     check_privacy_budget,
     owner_ledger_names,
     release_recipients,
+)
+from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
+    reject_secure_after_seeded,
+    secure_noise_assumptions,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome
 from dfl_unlearn.unlearning.protocols.newton.certificate import (

@@ -48,15 +48,15 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.unlearning.certificates.noise_modes import (
-    NOT_REPEATABLE,
-    secure_noise_assumptions,
-)
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
     observers_without_prior_view,
     pre_request_exposure,
     scaled_broadcast_notes,
+)
+from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
+    NOT_REPEATABLE,
+    secure_noise_assumptions,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route

@@ -13,8 +13,10 @@ from dfl_unlearn.errors import TopologyError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import Walk, refuse_dead_ends
-from dfl_unlearn.unlearning.certificates.noise_modes import reject_secure_after_seeded
 from dfl_unlearn.unlearning.certificates.shared_assumptions import check_multiple_peers
+from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
+    reject_secure_after_seeded,
+)
 from dfl_unlearn.unlearning.contracts import Cost, Outcome
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
@@ -24,7 +26,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_route import (
     Route,
     sample_token_route,
 )
-from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
+from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
 from dfl_unlearn.unlearning.requests.participants_under_churn import (

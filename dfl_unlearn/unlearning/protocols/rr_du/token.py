@@ -35,7 +35,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import StepRule
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
-from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
+from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     ledger_status_at_release,
 )

@@ -121,8 +121,8 @@ class PublicBallVariant(RrDuVariant):
     """Project the initial model onto a public ball; works for any model."""
 
     compares_with = (
-        "any model that never had the forget set, after the same norm clipping, "
-        "noise and random walk"
+        "the result of the same norm clipping, noise and random walk on any model "
+        "trained without the forget set"
     )
 
     def cap(

@@ -9,8 +9,8 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.figures.series import Floats, Series
-from dfl_unlearn.reporting.results.figures.sweep_data import (
+from dfl_unlearn.reporting.results.figure_data.series import Floats, Series
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     SummaryLine,
     SweepCurve,

@@ -6,8 +6,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
-from dfl_unlearn.reporting.results.figures.series import Series, means_by_hop_distance
-from dfl_unlearn.reporting.results.figures.source_peer_views import chosen_peer
+from dfl_unlearn.reporting.results.figure_data.series import (
+    Series,
+    means_by_hop_distance,
+)
+from dfl_unlearn.reporting.results.figure_data.source_peer_views import chosen_peer
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.requests.correction_dilution import (

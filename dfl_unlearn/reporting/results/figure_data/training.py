@@ -9,7 +9,7 @@ from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.rounds.evaluation_history import History
 from dfl_unlearn.engine.run import TrainedRun, describe_curve_test_samples
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.series import (
     PeerRange,
     Series,
     certificate_status,

@@ -15,14 +15,14 @@ import numpy as np
 
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, World
-from dfl_unlearn.reporting.results.figures.method_styles import (
+from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )
-from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.figures.sweep_filters import Where, matching
-from dfl_unlearn.reporting.results.figures.sweep_labels import axis_display_names
-from dfl_unlearn.reporting.results.figures.sweep_labels import (
+from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
+from dfl_unlearn.reporting.results.figure_data.sweep_labels import axis_display_names
+from dfl_unlearn.reporting.results.figure_data.sweep_labels import (
     axis_value_text as axis_value_text,
 )
 from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS, NO_CLAIM

@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Block
-from dfl_unlearn.reporting.results.figures.method_styles import (
+from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )
-from dfl_unlearn.reporting.results.figures.sweep_filters import Where, matching
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
 
 
 def table_styles(table: BenchmarkTable) -> dict[str, MethodStyle]:

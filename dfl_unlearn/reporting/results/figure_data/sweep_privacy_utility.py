@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.figures.series import Series, horizontal_line
-from dfl_unlearn.reporting.results.figures.sweep_data import (
+from dfl_unlearn.reporting.results.figure_data.series import Series, horizontal_line
+from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     UTILITY,
     SummaryLine,
@@ -23,7 +23,9 @@ from dfl_unlearn.reporting.results.figures.sweep_data import (
     format_axis_values,
     use_whiskers_if_bands_overlap,
 )
-from dfl_unlearn.reporting.results.figures.sweep_labels import protocols_at_plan_index
+from dfl_unlearn.reporting.results.figure_data.sweep_labels import (
+    protocols_at_plan_index,
+)
 
 MOST_PANELS = 60
 """With more settings than this, all points are shown in a single panel."""

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from dfl_unlearn.reporting.results.figures.series import (
+from dfl_unlearn.reporting.results.figure_data.series import (
     Floats,
     Integers,
     Series,
