@@ -19,19 +19,16 @@ def script(monkeypatch):
 
 
 def check_targets(table):
-    """At most 1 of 6 dogs is named in each wording, and at least 9 of 14 others.
-
-    Seed 2 misses the first target, with 2 dogs in each wording.
-    """
+    """At most 1 of 6 dogs is named in each wording, and at least 9 of 14 others."""
     before = table[table.variant == "before"].iloc[0]
     rows = table[table.variant == "retained pictures"].set_index("seed")
     named = rows[["dogs", "rephrased"]].max(axis=1)
     assert min(before.dogs, before.rephrased) > named.max()
-    assert named[named > 1].to_dict() == {2: 2}
+    assert named.max() <= 1
     assert (rows.others >= 9).all()
 
 
-def test_the_committed_table_meets_the_targets_but_for_one_seed():
+def test_the_committed_table_meets_the_targets():
     check_targets(pd.read_csv(EXPERIMENTS / "expected" / "vlm_siu_smolvlm.csv"))
 
 
