@@ -26,7 +26,7 @@ from functools import partial
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import torch
-from tables import verdict, write_table
+from tables import write_table
 from torchvision.models import resnet18
 
 from dfl_unlearn import LocalSteps, PeerData, SimulationConfig, simulate
@@ -77,9 +77,7 @@ def time_extraction(images: int, pixels: int, repetitions: int) -> list[dict]:
         seconds(cifar10(20), precision)
     data = cifar10(images)
     variants = {each: partial(seconds, data, each) for each in PRECISIONS}
-    rows = compare_times(f"extraction of {images} images", variants, repetitions)
-    print(verdict(rows[-1]["ratio"], 1.8))
-    return rows
+    return compare_times(f"extraction of {images} images", variants, repetitions)
 
 
 class RoundEnds:
@@ -155,7 +153,6 @@ def measure_accuracy(images: int, pixels: int) -> dict:
         "bfloat16, difference {difference:+.2f} ± {half_width:.2f} points ({gained} "
         "images gained, {lost} lost), mean cosine {mean_cosine:.4f}".format(**row)
     )
-    print(verdict(abs(row["difference"]), 0.3, at_most=True))
     return row
 
 

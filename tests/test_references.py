@@ -4,7 +4,9 @@
 docstrings, comments and documents name besides.
 """
 
+import ast
 import re
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -93,6 +95,43 @@ def test_paths_in_docstrings_and_comments_exist():
         f"{place}: {match[1]}"
         for place, _, match in found(pattern)
         if not (ROOT / match[1]).exists()
+    ]
+    assert missing == []
+
+
+def defined_names(path):
+    """The names that a script binds, found without running it."""
+    names = set()
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            names.add(node.name)
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            names.add(node.id)
+        elif isinstance(node, ast.alias):
+            names.add(node.asname or node.name)
+    return names
+
+
+def is_importable(folder, module, name):
+    """Whether the package or a script in the folder has a name; True for others."""
+    if (script := folder / f"{module.replace('.', '/')}.py").is_file():
+        return name in defined_names(script)
+    if not module.startswith("dfl_unlearn"):
+        return True
+    return hasattr(import_module(module), name) or import_module(f"{module}.{name}")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("folder", ["benchmarks", "experiments"])
+def test_names_that_scripts_import_exist(folder):
+    """Most benchmarks take too long for any test to run them."""
+    missing = [
+        f"{path.name}: {node.module}.{alias.name}"
+        for path in (ROOT / folder).rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom) and not node.level
+        for alias in node.names
+        if not is_importable(ROOT / folder, node.module, alias.name)
     ]
     assert missing == []
 
