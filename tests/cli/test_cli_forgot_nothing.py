@@ -33,4 +33,8 @@ def test_every_command_names_the_protocol_that_changed_nothing(tmp_path, capsys)
     idle = ("unlearn", "a", "--class", 1, "--protocol", "at-peer", "method=original")
     assert NOTE in output(*idle, "--quiet").err
     assert NOTE in json.loads(output(*idle, "--json").out)["notes"][-1]
-    assert NOTE in output("benchmark", file, "--name", "b", "--jobs", 1).out
+    assert output("benchmark", file, "--name", "b", "--jobs", 1).out.count(NOTE) == 1
+    sweep = ("sweep", file, "--name", "s", "--jobs", 1, "--seeds", "0,1")
+    assert f"and 1 more: {NOTE}" in output(*sweep).out
+    for case in json.loads(output(*sweep, "--json").out)["cases"]:
+        assert NOTE in case["notes"][-1]

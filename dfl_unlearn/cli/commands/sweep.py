@@ -1,6 +1,8 @@
 """``dfl-unlearn sweep``: list or run the cases of a parameter sweep."""
 
+import re
 import sys
+import textwrap
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
@@ -249,6 +251,7 @@ def run_and_print_sweep(
             f"{done} of {len(view.cases)} cases are complete, {len(failed)} failed "
             f"({time.monotonic() - began:.1f} s)"
         )
+        _print_notes(view)
         print_info(f"Tables: {display_path(folder / 'table.csv')}, table.parquet")
         print_info(f"Next: dfl-unlearn report {strip_control_chars(sweep.name)}")
         print_results_path(folder, page=(folder / "report.html").is_file())
@@ -260,6 +263,19 @@ def run_and_print_sweep(
     if missing := sum(case.status != "done" for case in view.cases):
         print_error(f"{missing} cases are missing; repeat the command to run them")
         sys.exit(ResourceError.exit_code)
+
+
+def _print_notes(view: "SweepView") -> None:
+    """Print each kind of note once, with the first case that has it."""
+    kinds: dict[str, dict[str, str]] = {}
+    for case in view.cases:
+        for note in case.notes:
+            kind = re.split(r"[:,] ", note, maxsplit=1)[0]
+            kinds.setdefault(kind, {}).setdefault(case.name, note)
+    for notes in kinds.values():
+        name, note = next(iter(notes.items()))
+        others = f" and {len(notes) - 1} more" * (len(notes) > 1)
+        print_info(textwrap.fill(f"Note on case {name}{others}: {note}", 100))
 
 
 def _sweep_json(
@@ -278,6 +294,7 @@ def _sweep_json(
                 "status": case.status,
                 "digest": case.digest,
                 "seconds": case.seconds,
+                "notes": list(case.notes),
             }
             for case in view.cases
         ],

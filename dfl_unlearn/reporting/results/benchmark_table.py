@@ -28,6 +28,7 @@ from dfl_unlearn.reporting.results.forgetting_note import forgetting_note
 from dfl_unlearn.reporting.results.protocol_comparison import (
     COSTS,
     PREPARATION,
+    UNCONVERGED,
     Column,
     unproven_assumption_notes,
 )
@@ -465,7 +466,12 @@ def _forgetting_notes(block: Block, *, titled: bool) -> Iterator[str]:
 
 
 def _notes(blocks: Sequence[Block]) -> Iterator[str]:
-    said = {b.title: [n for t in b.trials for n in t.case.notes] for b in blocks}
+    said = {  # other notes are derived from the means over seeds instead
+        b.title: [
+            n for t in b.trials for n in t.case.notes if n.startswith(UNCONVERGED)
+        ]
+        for b in blocks
+    }
     if titles := [title for title, notes in said.items() if notes]:
         where = f" This concerns {'; '.join(titles)}." * (len(titles) < len(blocks))
         yield said[titles[0]][0] + where

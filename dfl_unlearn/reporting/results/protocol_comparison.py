@@ -240,7 +240,7 @@ def comparison_tables(view: ResultsView) -> tuple[ComparisonTable, ...]:
 def case_notes(
     run: TrainedRun, outcomes: Sequence[Outcome], tables: Sequence[ResultsTable]
 ) -> list[str]:
-    """Return the note on unconverged training, if any, from the measured metrics."""
+    """Return the notes on unconverged training and on protocols that forgot nothing."""
     sign = convergence_warning(run)
     for outcome, table in zip(outcomes, tables, strict=True):
         known = [_build_row("", world, table) for world in ("before", "reference")]
@@ -249,7 +249,11 @@ def case_notes(
         if outcome.request.kind != "class" or CLASS in known[1].scores:
             tried = [_build_row(outcome.label, "after", table, outcome)]
             sign = sign or _describe_beating_baselines(run, measured, tried)
-    return [_unconverged_note(sign)] if sign else []
+    idle = [
+        outcome_forgetting_note(outcome.label, outcome, table)
+        for outcome, table in zip(outcomes, tables, strict=True)
+    ]
+    return list(filter(None, [sign and _unconverged_note(sign), *idle]))
 
 
 def _unconverged_note(sign: str) -> str:
