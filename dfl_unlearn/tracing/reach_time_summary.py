@@ -55,12 +55,9 @@ class Reach:
         if self.everybody is None:
             return f"{self.reached} of {self.peers} peers {end}"
         first = f"all peers by round {self.everybody}"
-        low, high, even = (f"{x / self.peers:.3g} %" for x in (10, 50, 100))
-        shares = f"every peer's share passed {low}"
+        low = f"every peer had 10 % of an equal share (1/{self.peers})"
         if self.tenth is None:
-            shares = f"not {shares} {end}"
-        elif self.half is None:
-            shares += f" by round {self.tenth}, but not {high} {end}"
-        else:
-            shares += f" by round {self.tenth} and {high} by round {self.half}"
-        return f"{first}; {shares} (equal shares would be {even})"
+            return f"{first}; not {low} {end}"
+        if self.half is None:
+            return f"{first}; {low} by round {self.tenth}, but not 50 % {end}"
+        return f"{first}; {low} by round {self.tenth}, and 50 % by round {self.half}"

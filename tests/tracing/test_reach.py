@@ -18,21 +18,20 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-TENTH = "all peers by round 4; every peer's share passed 3.33 % by round 7"
-EQUAL = "(equal shares would be 33.3 %)"
+TENTH = "every peer had 10 % of an equal share (1/3)"
 
 
 @pytest.mark.parametrize(
     ("count", "words"),
     [
         (1, "2 of 3 peers by the last round (1)"),
+        (2, f"all peers by round 4; not {TENTH} by the last round (4)"),
         (
-            2,
-            "all peers by round 4; not every peer's share passed 3.33 % by the "
-            f"last round (4) {EQUAL}",
+            3,
+            f"all peers by round 4; {TENTH} by round 7, but not 50 % by the last "
+            "round (7)",
         ),
-        (3, f"{TENTH}, but not 16.7 % by the last round (7) {EQUAL}"),
-        (4, f"{TENTH} and 16.7 % by round 21 {EQUAL}"),
+        (4, f"all peers by round 4; {TENTH} by round 7, and 50 % by round 21"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

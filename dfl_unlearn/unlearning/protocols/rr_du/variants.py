@@ -121,8 +121,7 @@ class PublicBallVariant(RrDuVariant):
     """Project the initial model onto a public ball; works for any model."""
 
     compares_with = (
-        "the result of the same norm clipping, noise and random walk on any model "
-        "trained without the forget set"
+        "applying the same protocol to any model trained without the forget set"
     )
 
     def cap(
