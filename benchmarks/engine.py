@@ -27,7 +27,7 @@ import torch
 from others.loop_side import PlainLoop
 from torch import nn
 
-from dfl_unlearn.data.peers import PeerData, TensorBatch
+from dfl_unlearn.data.peer_data import PeerData, TensorBatch
 from dfl_unlearn.engine.backend import Backend
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
@@ -45,8 +45,8 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 SAMPLES, BATCH, RATE = 200, 32, 0.05
 LOCAL = LocalSteps(epochs=1.0, batch_size=BATCH, learning_rate=RATE)

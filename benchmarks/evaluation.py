@@ -29,7 +29,7 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.rounds.evaluation_history import (
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     peer_scores,
     scores_and_consensus_distance,
 )

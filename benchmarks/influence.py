@@ -20,8 +20,8 @@ from engine import Engine, make_data, seconds
 from tables import write_table
 
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.kernels import stacked
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.engine.kernels import batched_linear_mlp
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.tracing.influence_trace import influence_bounds, influence_matrix
 
 PEERS, ROUNDS = 1000, 1000
@@ -29,7 +29,7 @@ PEERS, ROUNDS = 1000, 1000
 
 def main() -> None:
     topology = load_topology("random-regular", n=PEERS, degree=4)
-    norms_of = stacked._squared_norms
+    norms_of = batched_linear_mlp._squared_norms
     rows = []
     with limited_threads(1):
         side = Engine("softmax", make_data(PEERS), topology)
@@ -37,9 +37,9 @@ def main() -> None:
         pairs = []
         for _ in range(25):  # alternate rounds with and without the norms
             with_norms = seconds(side)
-            stacked._squared_norms = lambda gradient: np.zeros(len(gradient))
+            batched_linear_mlp._squared_norms = lambda gradient: np.zeros(len(gradient))
             pairs.append((with_norms, seconds(side)))
-            stacked._squared_norms = norms_of
+            batched_linear_mlp._squared_norms = norms_of
         record = side.backend.stop()
         training = ROUNDS * statistics.median(a for a, _ in pairs)
         began = time.perf_counter()

@@ -22,7 +22,7 @@ from tables import write_table
 from dfl_unlearn._core.arrays import allocate_uninitialized
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 PEERS, PARAMETERS = 1000, 50_890
 

@@ -22,7 +22,7 @@ RULES = {
     "evaluation/": "final scores",
     "reporting/": "final scores",
     "engine/scoring/": CURVE,
-    "engine/rounds/evaluation_history.py:scores_": CURVE,
+    "engine/rounds/evaluation_and_run_digest.py:scores_": CURVE,
     "engine/kernels/batch_sampling.py": "batch sampling",
     "engine/rounds/gossip_averaging.py": "mixing",
     "engine/rounds/shard.py:_mix": "mixing",

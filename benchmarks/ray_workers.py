@@ -24,7 +24,7 @@ PRESET = os.environ.pop("OPENBLAS_CORETYPE", None)  # see benchmarks/engine.py
 
 from engine import BATCH, RATE, make_data, model_of
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import Backend
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
@@ -36,7 +36,7 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 NETWORKS = ("ring", "random-regular")
 # peers, rounds, epochs per round

@@ -19,7 +19,7 @@ import torch
 
 from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 

@@ -24,7 +24,7 @@ import torch
 from oracles import discrete_gaussian as oracle
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.rng import RngTree
 
 NOISE_STD = 0.4

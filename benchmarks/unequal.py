@@ -18,7 +18,7 @@ from engine import SAMPLES, Engine, make_data, seconds
 from tables import write_table
 
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 PEERS, TURNS = 1000, 31
 

@@ -18,19 +18,19 @@ keep_old_paths()
 # Topic -> name -> its module. The site's reference has a section for each topic.
 _TOPICS = {
     "Topologies": {
-        "load_topology": "dfl_unlearn.topology.files",
+        "load_topology": "dfl_unlearn.topology.load_and_save",
         "load_contacts": "dfl_unlearn.topology.contacts",
         "Topology": "dfl_unlearn.topology.graph",
         "RandomMatching": "dfl_unlearn.topology.time_varying.matching",
         "EpidemicOracle": "dfl_unlearn.topology.time_varying.epidemic",
         "EpidemicLocal": "dfl_unlearn.topology.time_varying.epidemic",
-        "BaseGraph": "dfl_unlearn.topology.time_varying.finite_time",
+        "BaseGraph": "dfl_unlearn.topology.time_varying.base_k_graph",
         "OnePeerExponential": "dfl_unlearn.topology.schedules",
         "Mobility": "dfl_unlearn.topology.time_varying.mobility",
         "ListedNetworks": "dfl_unlearn.topology.time_varying.explicit_sequence",
     },
     "Data": {
-        "PeerData": "dfl_unlearn.data.peers",
+        "PeerData": "dfl_unlearn.data.peer_data",
         "FeatureOptions": "dfl_unlearn.data.extractors.interface",
         "backdoored": "dfl_unlearn.data.poisoning",
         "Trigger": "dfl_unlearn.data.poisoning",
@@ -39,13 +39,13 @@ _TOPICS = {
         "FlatModel": "dfl_unlearn.models.flat",
         "zoo": "dfl_unlearn.models.zoo",
         "linearized": "dfl_unlearn.models.linearize",
-        "train_ordinary": "dfl_unlearn.unlearning.network_from_linearized",
+        "train_ordinary": "dfl_unlearn.unlearning.train_from_linearized",
     },
     "Training": {
         "simulate": "dfl_unlearn.simulation.simulator",
         "resume": "dfl_unlearn.simulation.simulator",
-        "load_run": "dfl_unlearn.engine.run",
-        "TrainedRun": "dfl_unlearn.engine.run",
+        "load_run": "dfl_unlearn.engine.trained_run",
+        "TrainedRun": "dfl_unlearn.engine.trained_run",
         "SimulationConfig": "dfl_unlearn.engine.config",
         "converging": "dfl_unlearn.engine.training.defaults",
         "LocalSteps": "dfl_unlearn.engine.config",
@@ -113,7 +113,7 @@ _TOPICS = {
     "Evaluation": {
         "compare": "dfl_unlearn.experiment.compare_protocols",
         "ProtocolComparison": "dfl_unlearn.experiment.compare_protocols",
-        "evaluate": "dfl_unlearn.evaluation.view",
+        "evaluate": "dfl_unlearn.evaluation.evaluate_outcome",
         "write_report": "dfl_unlearn.reporting.report",
     },
     "Figures": {
@@ -150,7 +150,7 @@ _TOPICS = {
         "methods": "dfl_unlearn.unlearning.contracts",
         "metrics": "dfl_unlearn.evaluation.metrics",
         "measures": "dfl_unlearn.evaluation.metrics",
-        "EvaluationView": "dfl_unlearn.evaluation.view",
+        "EvaluationView": "dfl_unlearn.evaluation.evaluate_outcome",
         "PeerState": "dfl_unlearn.engine.state",
         "Cost": "dfl_unlearn.unlearning.contracts",
         "continue_training": "dfl_unlearn.engine.training.loop",
@@ -308,7 +308,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.data.backdoor_trigger import Trigger
     from dfl_unlearn.data.extractors.interface import FeatureOptions
     from dfl_unlearn.data.forget import ForgetRequest
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
     from dfl_unlearn.data.poisoning import backdoored
     from dfl_unlearn.engine.config import (
         ExecutionConfig,
@@ -325,8 +325,8 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.failures.plan import FaultPlan
     from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
     from dfl_unlearn.engine.record.plan import RecordPlan
-    from dfl_unlearn.engine.run import TrainedRun
     from dfl_unlearn.engine.state import PeerState
+    from dfl_unlearn.engine.trained_run import TrainedRun
     from dfl_unlearn.engine.trainers.asynchronous.ad_psgd import AdPsgd
     from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
     from dfl_unlearn.engine.trainers.asynchronous.interface import Event, EventTrainer
@@ -342,8 +342,8 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip
     from dfl_unlearn.engine.training.defaults import converging
     from dfl_unlearn.engine.training.loop import continue_training
+    from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate
     from dfl_unlearn.evaluation.metrics import measures, metrics
-    from dfl_unlearn.evaluation.view import EvaluationView, evaluate
     from dfl_unlearn.experiment.compare_protocols import ProtocolComparison, compare
     from dfl_unlearn.experiment.sweeps.benchmark import BenchmarkResult, benchmark
     from dfl_unlearn.experiment.sweeps.failure_log import failed_cases
@@ -371,15 +371,15 @@ if TYPE_CHECKING:
     from dfl_unlearn.rng import RngTree
     from dfl_unlearn.simulation.simulator import load_run, resume, simulate
     from dfl_unlearn.topology.contacts import load_contacts
-    from dfl_unlearn.topology.files import load_topology
     from dfl_unlearn.topology.generators import topologies
     from dfl_unlearn.topology.graph import Topology
+    from dfl_unlearn.topology.load_and_save import load_topology
     from dfl_unlearn.topology.mixing import mixing_rules
     from dfl_unlearn.topology.schedules import OnePeerExponential, schedules
     from dfl_unlearn.topology.time_varying.base import ChangingNetwork, RandomNetwork
+    from dfl_unlearn.topology.time_varying.base_k_graph import BaseGraph
     from dfl_unlearn.topology.time_varying.epidemic import EpidemicLocal, EpidemicOracle
     from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
-    from dfl_unlearn.topology.time_varying.finite_time import BaseGraph
     from dfl_unlearn.topology.time_varying.matching import RandomMatching
     from dfl_unlearn.topology.time_varying.mobility import Mobility
     from dfl_unlearn.tracing.pairwise_privacy import pairwise_epsilon
@@ -388,7 +388,6 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.apply import unlearn
     from dfl_unlearn.unlearning.contracts import Cost, Outcome, methods, protocols
     from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-    from dfl_unlearn.unlearning.network_from_linearized import train_ordinary
     from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
     from dfl_unlearn.unlearning.protocols.baselines.certified_removal import (
         CertifiedRemoval,
@@ -414,6 +413,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
     from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
     from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
+    from dfl_unlearn.unlearning.train_from_linearized import train_ordinary
 
 
 def __getattr__(name: str) -> Any:

@@ -25,8 +25,8 @@ from method_recipes import Method
 from settings import check_names, choose, folder_of
 
 from dfl_unlearn.errors import DflUnlearnError, UnsupportedRequestError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.lira import LiraResult, attack_method
-from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.single_model.interface import methods

@@ -47,7 +47,7 @@ from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.topology.graph import Topology

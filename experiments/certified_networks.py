@@ -47,17 +47,17 @@ from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.frozen_features import frozen_features
 from dfl_unlearn.engine.config import KernelName, LocalSteps
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.models import linearized
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import logistic, mlp, small_cnn
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.network_from_linearized import train_ordinary
-from dfl_unlearn.unlearning.protocols.newton.variant import UNNOISED
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import UNNOISED
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
+from dfl_unlearn.unlearning.train_from_linearized import train_ordinary
 
 NETWORKS = {
     "mlp": partial(mlp, hidden=(32,)),

@@ -46,10 +46,10 @@ from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     trajectory_sensitivity,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.models.curvature.smoothness import (
     estimate_gradient_bound,

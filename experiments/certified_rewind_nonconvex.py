@@ -53,8 +53,8 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.accounting.bounds.rewind_sensitivity import trajectory_sensitivity
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.noise.release import GaussianRelease
-from dfl_unlearn.data.formats.data_directory import search_folders
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
+from dfl_unlearn.data.formats.search_path_and_subsets import search_folders
 from dfl_unlearn.errors import InvalidArgumentError, MissingDataError
 from dfl_unlearn.rng import RngTree
 

@@ -44,7 +44,7 @@ from settings import check_names, choose, folder_of, processes
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.benchmark import (
+from dfl_unlearn.evaluation.method_comparison import (
     Comparison,
     Line,
     compare,

@@ -43,7 +43,7 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.reporting.plots._style import (

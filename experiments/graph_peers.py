@@ -29,7 +29,7 @@ from settings import choose, folder_of
 
 from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget_at_peer import forget_at_peer
 from dfl_unlearn.graph.networks.models import Gcn

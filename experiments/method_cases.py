@@ -23,13 +23,13 @@ from dfl_unlearn import (
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.benchmark import CONTROLS, FOUR, Line, measure
+from dfl_unlearn.evaluation.method_comparison import CONTROLS, FOUR, Line, measure
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
@@ -52,7 +52,7 @@ METRICS = (
     "activation-distance",
     "relearn-steps",
 )
-"""Metrics in addition to the standard ones of ``evaluation.benchmark``."""
+"""Metrics in addition to the standard ones of ``evaluation.method_comparison``."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,13 +27,13 @@ from dfl_unlearn import (
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.benchmark import Line, measure
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.method_comparison import Line, measure
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
@@ -158,7 +158,7 @@ METRICS = (
     "cost-messages",
     "cost-payload-bytes",
 )
-"""Metrics in addition to the standard ones of ``evaluation.benchmark``."""
+"""Metrics in addition to the standard ones of ``evaluation.method_comparison``."""
 
 
 def lines(case: Case) -> Iterator[tuple[str, Line | DflUnlearnError]]:

@@ -34,7 +34,7 @@ from torch import Tensor
 from dfl_unlearn import ForgetRequest, NewtonFisher, PeerData, unlearn
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree

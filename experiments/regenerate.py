@@ -232,7 +232,7 @@ def state(one: Job) -> str:
 
 def regenerate(one: Job) -> None:
     """Run the calls that are not complete, then replace the job's files and record."""
-    from dfl_unlearn.engine.rounds.evaluation_history import versions
+    from dfl_unlearn.engine.rounds.evaluation_and_run_digest import versions
 
     code, commit = code_digest(one), commit_of(one)
     libraries = sorted({f"{d.name}=={d.version}" for d in metadata.distributions()})

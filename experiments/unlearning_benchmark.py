@@ -44,11 +44,11 @@ from dfl_unlearn import (
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.data.formats.data_directory import search_folders
-from dfl_unlearn.engine.rounds.evaluation_history import versions
+from dfl_unlearn.data.formats.search_path_and_subsets import search_folders
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import versions
 from dfl_unlearn.errors import MissingDataError
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 from dfl_unlearn.unlearning.contracts import baselines, protocols, unlearners
 
 NAME = Path(__file__).stem

@@ -3,7 +3,7 @@
 import pytest
 from torch import Tensor
 
-from dfl_unlearn.accounting.noise import release
+from dfl_unlearn.accounting.noise import clip_and_add_noise
 from dfl_unlearn.unlearning.contracts import Outcome
 
 
@@ -20,7 +20,7 @@ def noise_of(
         if entry.request_id == outcome.request.request_id
     }
     entry = list(releases.values())[at]
-    return release.simulated_unit_noise(
+    return clip_and_add_noise.simulated_unit_noise(
         entry, shape or (outcome.run.model.size,), outcome.run.rng
     )
 
@@ -28,7 +28,7 @@ def noise_of(
 def share_noise(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give all attempts the same noise, so that their outcomes can be compared."""
     monkeypatch.setattr(
-        release,
+        clip_and_add_noise,
         "simulated_unit_noise",
         lambda entry, shape, rng: rng.normal(shape, "unlearn-noise", draw=entry.draw),
     )

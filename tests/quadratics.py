@@ -4,7 +4,7 @@ import networkx as nx
 import numpy as np
 import torch
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.models.zoo import models

@@ -20,7 +20,7 @@ from dfl_unlearn.engine.failures.plan import (
 )
 from dfl_unlearn.engine.ray.fault_hook import FAULT
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 RING = load_topology("ring", n=12)
 ROWS = blobs([20 + 3 * i for i in range(12)], features=19, classes=10)  # P = 200

@@ -69,14 +69,14 @@ PACKAGES = {
 # Imports that close a cycle on purpose; none of them runs at import time.
 BACK_REFERENCES = {
     # Inside a method:
-    ("engine.run", "simulation.folder.run_io"),  # TrainedRun.save
-    ("engine.run", "unlearning.storage.erasure"),  # TrainedRun.erase
-    ("engine.run", "simulation.continuing"),  # TrainedRun.train and join
-    ("data.peers", "data.extractors.with_features"),  # PeerData.with_features
+    ("engine.trained_run", "simulation.folder.run_io"),  # TrainedRun.save
+    ("engine.trained_run", "unlearning.storage.erasure"),  # TrainedRun.erase
+    ("engine.trained_run", "simulation.join_or_train_further"),  # .train and .join
+    ("data.peer_data", "data.extractors.with_features"),  # PeerData.with_features
     # For annotations only:
     ("engine.trainers.interface", "engine.config"),
-    ("data.peers", "data.forget"),
-    ("evaluation.metrics", "evaluation.view"),
+    ("data.peer_data", "data.forget"),
+    ("evaluation.metrics", "evaluation.evaluate_outcome"),
     ("models.modules.dry_run", "models.flat"),
 }
 
@@ -160,18 +160,30 @@ def test_imports_form_no_cycle(imports):
 @pytest.mark.parametrize(
     ("module", "line", "wrong"),
     [
-        ("accounting.rdp", "from dfl_unlearn.engine.run import TrainedRun", True),
-        ("engine.run", "from dfl_unlearn import simulate", True),
+        (
+            "accounting.rdp",
+            "from dfl_unlearn.engine.trained_run import TrainedRun",
+            True,
+        ),
+        ("engine.trained_run", "from dfl_unlearn import simulate", True),
         ("models.flat", "import dfl_unlearn.accounting.rdp", True),
-        ("rng", "def f():\n from dfl_unlearn.data.peers import PeerData", True),
-        ("engine.kernels.stacked", "from dfl_unlearn.engine.rounds import shard", True),
+        ("rng", "def f():\n from dfl_unlearn.data.peer_data import PeerData", True),
+        (
+            "engine.kernels.batched_linear_mlp",
+            "from dfl_unlearn.engine.rounds import shard",
+            True,
+        ),
         (
             "engine.rounds.shard",
             "from dfl_unlearn.engine.kernels import stacked",
             False,
         ),
-        ("engine.kernels.stacked", "from dfl_unlearn.engine import config", False),
-        ("engine.run", "from dfl_unlearn._core import validate", False),
+        (
+            "engine.kernels.batched_linear_mlp",
+            "from dfl_unlearn.engine import config",
+            False,
+        ),
+        ("engine.trained_run", "from dfl_unlearn._core import validate", False),
     ],
 )
 def test_an_upward_import_is_found(module, line, wrong):

@@ -72,4 +72,4 @@ def test_what_never_existed_is_not_found():
     with pytest.raises(ImportError):
         from dfl_unlearn.plots import nothing
     with pytest.raises(ImportError):
-        from dfl_unlearn.engine.run import nothing  # noqa: F401
+        from dfl_unlearn.engine.trained_run import nothing  # noqa: F401

@@ -54,7 +54,7 @@ def test_documents_and_recipes_import_from_the_top(path):
 
 
 def test_a_deep_import_and_an_unknown_name_are_found():
-    assert not_from_the_top("from dfl_unlearn.data.peers import PeerData")
+    assert not_from_the_top("from dfl_unlearn.data.peer_data import PeerData")
     assert not_from_the_top("from dfl_unlearn import PeerDate")
 
 

@@ -10,8 +10,8 @@ from sweep_base import tiny
 from dfl_unlearn import SimulationConfig, resume, simulate
 from dfl_unlearn._core.files import filesystem
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.formats.data_directory import search_folders
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.formats.search_path_and_subsets import search_folders
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
 from dfl_unlearn.reporting.results.sweep_view import SweepView

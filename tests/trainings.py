@@ -27,7 +27,7 @@ from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.schedules import schedules
 
 N, ROUNDS, OWNER = 8, 6, 1

@@ -13,9 +13,12 @@ from unittest import mock
 import numpy as np
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.accounting.noise.release import GaussianRelease, simulated_unit_noise
+from dfl_unlearn.accounting.noise.clip_and_add_noise import (
+    GaussianRelease,
+    simulated_unit_noise,
+)
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.fault_models import MarkovChurn, MessageLoss
 from dfl_unlearn.engine.failures.plan import FaultPlan

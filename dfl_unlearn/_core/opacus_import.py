@@ -3,7 +3,7 @@
 import logging
 from typing import Any
 
-from dfl_unlearn._core.dependencies import import_library
+from dfl_unlearn._core.missing_dependency_errors import import_library
 
 
 def load_opacus() -> Any:

@@ -34,8 +34,8 @@ from dfl_unlearn.cli.commands import (
     sweep,
     unlearn,
 )
+from dfl_unlearn.cli.import_user_components import import_file
 from dfl_unlearn.cli.output import common, logs_to_stderr, print_error, printable_lines
-from dfl_unlearn.cli.user_files import import_file
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, ResourceError
 
 __all__ = ["app", "main"]

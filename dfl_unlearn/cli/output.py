@@ -101,7 +101,9 @@ def warn_if_quiet_and_nothing_forgotten(
     outcome: "Outcome", table: "ResultsTable"
 ) -> None:
     """Print the note that a protocol forgot nothing, if ``--quiet`` hides its table."""
-    from dfl_unlearn.reporting.results.forgetting_note import outcome_forgetting_note
+    from dfl_unlearn.reporting.results.weak_forgetting_warning import (
+        outcome_forgetting_note,
+    )
 
     if common.quiet and (
         note := outcome_forgetting_note(outcome.label, outcome, table)
@@ -113,7 +115,9 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
     """Return an outcome and its metrics as JSON values."""
     from dataclasses import asdict
 
-    from dfl_unlearn.reporting.results.forgetting_note import outcome_forgetting_note
+    from dfl_unlearn.reporting.results.weak_forgetting_warning import (
+        outcome_forgetting_note,
+    )
 
     certificate = outcome.certificate
     note = outcome_forgetting_note(outcome.label, outcome, table)

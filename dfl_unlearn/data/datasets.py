@@ -18,7 +18,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES, check_limit
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.formats.data_directory import random_subset_indices
+from dfl_unlearn.data.formats.search_path_and_subsets import random_subset_indices
 from dfl_unlearn.data.labels import Value, encode_labels
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import InvalidArgumentError

@@ -9,7 +9,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.labels import encode_labels, targets_could_be_classes
 
 if TYPE_CHECKING:
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
 
 
 def distinct_integer_targets(data: "PeerData") -> tuple[int, ...]:

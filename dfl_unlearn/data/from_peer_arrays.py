@@ -16,7 +16,8 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.class_names import join_by_class_name
 from dfl_unlearn.data.formats.dataset_items import label_keys
-from dfl_unlearn.data.formats.in_memory import (
+from dfl_unlearn.data.formats.padding import padded_length_assumption
+from dfl_unlearn.data.formats.tensor_conversion import (
     RawSamples,
     align_parts,
     concat_parts,
@@ -24,7 +25,6 @@ from dfl_unlearn.data.formats.in_memory import (
     is_dataset,
     samples_to_tensors,
 )
-from dfl_unlearn.data.formats.padding import padded_length_assumption
 from dfl_unlearn.data.labels import Value, encode_labels
 from dfl_unlearn.data.partition import warn_of_empty_peers
 from dfl_unlearn.errors import DataError

@@ -41,7 +41,7 @@ from dfl_unlearn.data.extractors.pretraining_assumptions import (
     assumption_from_user_statement,
 )
 from dfl_unlearn.data.extractors.random_features import random_fourier_map
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import InvalidTypeError
 
 Saw = Literal["other_data", "these_data"]

@@ -8,12 +8,12 @@ import torch
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.class_names import labels_in_classes
-from dfl_unlearn.data.formats.in_memory import (
+from dfl_unlearn.data.formats.tensor_conversion import (
     is_dataframe_or_series,
     samples_to_tensors,
 )
 from dfl_unlearn.data.labels import encode_labels
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DataError
 
 DESCRIBED = "described_peers"

@@ -6,7 +6,7 @@ import numpy as np
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import InvalidForgetSetError
 
 

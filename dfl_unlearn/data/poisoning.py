@@ -25,7 +25,7 @@ from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSet
 from dfl_unlearn.rng import RngTree
 
 if TYPE_CHECKING:
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,7 @@
 """Standardization and imputation of a table's columns.
 
 The statistics come from the test samples, which no peer trains on, so no forgotten
-training sample enters them. The exceptions are in ``data.table_dependence``.
+training sample enters them. The exceptions are in ``data.preprocessing_assumptions``.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,8 +14,11 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.formats.in_memory import frame_to_tensor
-from dfl_unlearn.data.formats.table_columns import with_numeric_types, with_string_names
+from dfl_unlearn.data.formats.column_names_and_types import (
+    with_numeric_types,
+    with_string_names,
+)
+from dfl_unlearn.data.formats.tensor_conversion import frame_to_tensor
 from dfl_unlearn.errors import DataError
 
 Statistics = Mapping[str, tuple[float, float]]

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.joined_peers import first_peers
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.peer_departure import without_peer

@@ -36,22 +36,22 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingInputError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.evaluation.attack_formulas import (
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.mia_scores_and_divergences import (
     lira_log_likelihood_ratio,
     tpr_at_fpr,
     true_class_log_odds,
 )
-from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.unlearning.apply import unlearn

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.view import EvaluationView, Subset
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, Subset
 
 ROWS = 2000
 """Maximum samples per side of an attack; more are subsampled within each class."""

@@ -9,9 +9,9 @@ from functools import partial
 from dfl_unlearn.data.extractors.with_features import replace_with_features
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.joined_peers import first_peers
-from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.failures.round_faults import check_topology_compatibility
-from dfl_unlearn.engine.match_inputs import (
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.failures.faults_per_shard import check_topology_compatibility
+from dfl_unlearn.engine.input_reconciliation import (
     bind_topology_schedule,
     float_labels_to_classes,
     match_peer_names,
@@ -22,23 +22,23 @@ from dfl_unlearn.errors import (
     TopologyError,
 )
 from dfl_unlearn.experiment.definition import Experiment
-from dfl_unlearn.experiment.events import check_events
-from dfl_unlearn.experiment.python_objects import (
+from dfl_unlearn.experiment.in_memory_inputs import (
     LOADED_DATA,
     LOADED_TOPOLOGY,
     OBJECT,
     held_object,
     held_or_none,
 )
+from dfl_unlearn.experiment.joins_and_requests import check_events
 from dfl_unlearn.experiment.schema import TopologySection
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.registry import ADDED_NAMES
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.input_conversion import as_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import label_of
 

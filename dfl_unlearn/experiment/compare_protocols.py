@@ -13,7 +13,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.evaluation.metrics import metrics as registered
 from dfl_unlearn.experiment.run_unlearning import Refusal, try_protocols_on_requests

@@ -32,8 +32,8 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment.build_components import build_parts
 from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.experiment.in_memory_inputs import take_references, with_references
 from dfl_unlearn.experiment.overrides import override
-from dfl_unlearn.experiment.python_objects import take_references, with_references
 from dfl_unlearn.experiment.schema import (
     DataSection,
     Event,
@@ -46,9 +46,9 @@ from dfl_unlearn.experiment.schema import (
 )
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.registry import Registry
-from dfl_unlearn.topology.files import graph_names
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.load_and_save import graph_names
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.unlearning.protocol_json import REGISTRIES, fill_omitted_fields
 

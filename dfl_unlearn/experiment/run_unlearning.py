@@ -17,7 +17,7 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError, NumericalError, RefusedError
 from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, NETWORK, ResultsTable
 from dfl_unlearn.experiment.schema import ReportSection
@@ -35,7 +35,7 @@ from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.attempt_identity import protocol_settings_json
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.storage.attempts import same_protocol
+from dfl_unlearn.unlearning.storage.attempt_folders import same_protocol
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 if TYPE_CHECKING:

@@ -13,20 +13,20 @@ from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.curve_samples import CURVE
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import (
     ESTIMATED,
     scoring_numerics_entries,
 )
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import TrainingPlan
 from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
 from dfl_unlearn.errors import (
     InputFileError,
     RefusedError,
 )
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
-from dfl_unlearn.evaluation.view import evaluate_outcomes
 from dfl_unlearn.experiment.build_components import (
     build_parts,
     check_requests,
@@ -38,8 +38,8 @@ from dfl_unlearn.experiment.config_files import (
     to_config,
 )
 from dfl_unlearn.experiment.definition import Experiment
-from dfl_unlearn.experiment.events import apply_events, steps_taken
-from dfl_unlearn.experiment.python_objects import holds_inputs
+from dfl_unlearn.experiment.in_memory_inputs import holds_inputs
+from dfl_unlearn.experiment.joins_and_requests import apply_events, steps_taken
 from dfl_unlearn.experiment.run_unlearning import (
     Refusal,
     try_protocols_on_requests,

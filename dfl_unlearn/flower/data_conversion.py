@@ -9,8 +9,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Subset
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.formats.samplers import loader_indices
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.formats.dataloader_indices import loader_indices
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DataError, DataMismatchError, InvalidTypeError
 from dfl_unlearn.flower.client_calls import STATE
 

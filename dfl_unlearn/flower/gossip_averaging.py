@@ -22,9 +22,9 @@ from dfl_unlearn.flower.array_layout import (
     shared_names,
 )
 from dfl_unlearn.flower.client_calls import Figures
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.topology.input_conversion import as_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.time_varying.base import ChangingNetwork
 
 _LOG = logging.getLogger(__name__)

@@ -15,11 +15,11 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn._core.validate import safe_repr
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.callbacks import describe_loss
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.effective_mixing_matrices import RoundWeights
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.flower import _compat
 from dfl_unlearn.flower.app_loading import Given, load_app

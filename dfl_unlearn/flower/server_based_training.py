@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.callbacks import Callback
@@ -31,15 +31,15 @@ from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig, foreign
 from dfl_unlearn.engine.kernels.interface import Kernel, StepRule
 from dfl_unlearn.engine.kernels.proximal import ProximalKernel
 from dfl_unlearn.engine.record.training_record import TrainingRecord
-from dfl_unlearn.engine.rounds.chunk_view import (
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.peer_chunk_executor import (
     ChunkExecutor,
     local_step_state_names,
     torch_optimizer_state_names,
 )
-from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.round_recorder import Recorder
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import Form
 from dfl_unlearn.errors import (

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array, csr_matrix, vstack
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.formats.data_directory import search_folders
+from dfl_unlearn.data.formats.search_path_and_subsets import search_folders
 from dfl_unlearn.errors import InputFileError, MissingDataError, UnsafeFormatError
 from dfl_unlearn.graph.data import sorted_edges
 

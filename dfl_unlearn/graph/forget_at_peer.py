@@ -23,7 +23,7 @@ from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,

@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dependencies import install_command
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn._core.missing_dependency_errors import install_command
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DependencyError, InvalidArgumentError
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.networks.models import Backbone, GraphModel

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dependencies import install_command
+from dfl_unlearn._core.missing_dependency_errors import install_command
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.graph.evidence.gradient_attribution import Explanation
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc

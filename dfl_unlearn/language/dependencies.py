@@ -3,7 +3,7 @@
 from importlib import import_module
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dependencies import install_command
+from dfl_unlearn._core.missing_dependency_errors import install_command
 from dfl_unlearn.errors import DependencyError
 
 

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.rounds.gossip_averaging import mix
-from dfl_unlearn.models.sequential.parameter_layout import Segment
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import Segment
 
 Aggregation = Literal["factor", "freeze_a", "product_svd", "stack", "residual"]
 

@@ -22,7 +22,7 @@ from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     UnsupportedModelError,

@@ -33,7 +33,7 @@ from dfl_unlearn.models.modules.dry_run import (
 )
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.models.modules.unwrapping import unwrap_module
-from dfl_unlearn.models.several_labels import for_several_labels, inferred_loss
+from dfl_unlearn.models.multi_label import for_several_labels, inferred_loss
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 
 class LabelledData(Protocol):
-    """The part of ``data.peers.PeerData`` that is needed to build a model."""
+    """The part of ``data.peer_data.PeerData`` that is needed to build a model."""
 
     @property
     def store(self) -> LabelledSamples:
@@ -73,7 +73,7 @@ def as_model(given: FlatModel | str | nn.Module, data: LabelledData) -> FlatMode
         InvalidArgumentError: If the model does not fit the data.
 
     Example:
-        >>> from dfl_unlearn.data.peers import PeerData
+        >>> from dfl_unlearn.data.peer_data import PeerData
         >>> data = PeerData.load("gaussian-classes", peers=4)
         >>> as_model(nn.Linear(10, 3), data).loss_name
         'cross-entropy'

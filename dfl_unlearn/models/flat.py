@@ -57,16 +57,16 @@ from dfl_unlearn.models.modules.initialization import (
     module_initial_params,
     reset_parameters,
 )
+from dfl_unlearn.models.modules.output_to_logits import (
+    Meaning,
+    SingleOutput,
+    extract_logits,
+)
 from dfl_unlearn.models.modules.pretraining_assumptions import (
     Saw,
     dropout_assumption,
     existing_weights_assumption,
     with_initial_weights_assumption,
-)
-from dfl_unlearn.models.modules.single_output import (
-    Meaning,
-    SingleOutput,
-    extract_logits,
 )
 from dfl_unlearn.models.modules.unwrapping import unwrap_module
 from dfl_unlearn.models.modules.validation import (
@@ -80,7 +80,7 @@ from dfl_unlearn.models.sequential.convex_loss_constants import (
     convex_constants,
 )
 from dfl_unlearn.models.sequential.convnet_recognition import recognize_conv_stack
-from dfl_unlearn.models.sequential.parameter_layout import (
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     LinearLayer,
     LinearStack,
     LossName,
@@ -138,7 +138,7 @@ class FlatModel:
         one_output: Interpretation of a single output per sample, for binary
             classification or a custom loss; see ``models.as_model``.
         label_columns: The number K of labels per sample if there are several, else 0;
-            see ``models.several_labels``. ``loss_name`` is then ``custom``.
+            see ``models.multi_label``. ``loss_name`` is then ``custom``.
         label_loss: The built-in loss of each of those labels, or None.
         only_float32: Whether the module's code can compute only in float32.
         recast: Whether its outputs have a different dtype than its inputs.

@@ -26,7 +26,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import PARAMETERS, check_limit
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.single_output import SingleOutput
+from dfl_unlearn.models.modules.output_to_logits import SingleOutput
 from dfl_unlearn.models.zoo import _validate_input_shape, models
 
 _CHUNK_FLOATS = 2**16  # activations that stay in the processor's cache

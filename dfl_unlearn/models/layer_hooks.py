@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel, Segment
-from dfl_unlearn.models.sequential.parameter_layout import has_forward_hooks
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import has_forward_hooks
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -31,7 +31,10 @@ from dfl_unlearn.models.sequential.layer_list import (
     LayerProgram,
     fuse_pooling,
 )
-from dfl_unlearn.models.sequential.parameter_layout import Segment, has_forward_hooks
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
+    Segment,
+    has_forward_hooks,
+)
 from dfl_unlearn.models.sequential.smooth_relu import SmeLU
 from dfl_unlearn.models.sequential.torch_calls_to_layers import (
     LayerRecorder,

@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
-from dfl_unlearn.models.sequential.parameter_layout import LossName
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 KnownLoss = Literal["cross-entropy", "binary-logistic", "squared-error"]

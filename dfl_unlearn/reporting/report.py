@@ -9,7 +9,7 @@ from pathlib import Path
 from dfl_unlearn._core.files.atomic_write import write_file, writing
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn._moved import forward_moved_names
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.reporting.html.flower_app import app_page
 from dfl_unlearn.reporting.html.run import run_page
 from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example

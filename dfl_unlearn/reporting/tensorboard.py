@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dependencies import install_command
+from dfl_unlearn._core.missing_dependency_errors import install_command
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.engine.backend import RoundInfo
-from dfl_unlearn.engine.rounds.evaluation_history import History
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, ResultsTable
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
-from dfl_unlearn.engine.run import (
+from dfl_unlearn.engine.trained_run import (
     TrainedRun,
     describe_events,
     describe_scored_test_samples,

@@ -7,8 +7,11 @@ from typing import Any
 from dfl_unlearn._core.graceful_shutdown import StoppedError, defer_signals
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.rounds.evaluation_history import Evaluated
-from dfl_unlearn.engine.training.checkpointer import NullCheckpointer, TakeSnapshot
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import Evaluated
+from dfl_unlearn.engine.training.checkpointer_interface import (
+    NullCheckpointer,
+    TakeSnapshot,
+)
 from dfl_unlearn.errors import ResourceError, StalledError
 from dfl_unlearn.simulation.folder.checkpoint import (
     RunIdentity,

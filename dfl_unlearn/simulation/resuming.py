@@ -22,19 +22,19 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import sync_folder
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.engine.match_inputs import bind_topology_schedule
+from dfl_unlearn.engine.input_reconciliation import bind_topology_schedule
 from dfl_unlearn.engine.personal_state import without_curvature_statistics
-from dfl_unlearn.engine.rounds.evaluation_history import (
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     describe_numerics,
     recorded_numerics,
     versions,
 )
-from dfl_unlearn.engine.run import CONTINUED, IMPORTED, TrainedRun, state_digest
 from dfl_unlearn.engine.scoring.sampled_estimate import scoring_numerics_entries
+from dfl_unlearn.engine.trained_run import CONTINUED, IMPORTED, TrainedRun, state_digest
 from dfl_unlearn.engine.trainers.least_squares import with_least_squares_trainer
 from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
 from dfl_unlearn.engine.training.loop import TrainingPlan, train
@@ -59,16 +59,16 @@ from dfl_unlearn.simulation.folder.checkpoint import (
     write_checkpoint,
 )
 from dfl_unlearn.simulation.folder.commit_request import PERSONAL, finish_commit
-from dfl_unlearn.simulation.folder.feature_verification import write_transform
-from dfl_unlearn.simulation.folder.format_version import JOINS, write_manifest
-from dfl_unlearn.simulation.folder.joined_peers import read_joins
-from dfl_unlearn.simulation.folder.model_manifest import write_initial_params
-from dfl_unlearn.simulation.folder.platforms import (
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     PLATFORMS,
     replays_bitwise,
     stored_platforms,
     with_this_platform,
 )
+from dfl_unlearn.simulation.folder.feature_verification import write_transform
+from dfl_unlearn.simulation.folder.format_version import JOINS, write_manifest
+from dfl_unlearn.simulation.folder.joined_peers import read_joins
+from dfl_unlearn.simulation.folder.model_manifest import write_initial_params
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,

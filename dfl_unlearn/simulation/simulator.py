@@ -13,31 +13,31 @@ from torch import nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase, showing_progress
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.callbacks import Callback, notify_callbacks
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.device import check_device
 from dfl_unlearn.engine.events.settings_checks import check_event_settings
 from dfl_unlearn.engine.failures.byzantine import MessageAttack
+from dfl_unlearn.engine.failures.faults_per_shard import check_topology_compatibility
 from dfl_unlearn.engine.failures.push_sum_mass import warn_if_push_sum_mass_is_small
-from dfl_unlearn.engine.failures.round_faults import check_topology_compatibility
-from dfl_unlearn.engine.kernels.augmentation import check_augmentation
-from dfl_unlearn.engine.match_inputs import (
+from dfl_unlearn.engine.input_reconciliation import (
     bind_topology_schedule,
     check_topology_schedule,
     float_labels_to_classes,
     match_peer_names,
 )
+from dfl_unlearn.engine.kernels.augmentation import check_augmentation
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.evaluation_history import (
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     DeferredHistory,
     History,
     peer_scores,
     versions,
 )
 from dfl_unlearn.engine.rounds.shard import unaveraged_layer_slices
-from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.curve_samples import CURVE
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import optional_method
 from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head

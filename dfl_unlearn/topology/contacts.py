@@ -8,8 +8,8 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.topology.files import DEFAULT_MIXING
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import DEFAULT_MIXING
 from dfl_unlearn.topology.readers.contact_trace import contact_columns, count_contacts
 from dfl_unlearn.topology.readers.edge_list import renumber_in_natural_order
 from dfl_unlearn.topology.readers.graph_file import (

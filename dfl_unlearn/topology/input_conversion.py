@@ -9,12 +9,12 @@ from scipy.sparse import issparse
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, TopologyError
-from dfl_unlearn.topology.files import (
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import (
     DEFAULT_MIXING,
     default_mixing_rule,
     load_topology,
 )
-from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.readers.adjacency_matrix import edges_from_matrix
 from dfl_unlearn.topology.readers.edge_arrays import check_weights
 from dfl_unlearn.topology.simple_graph import build_simple_graph

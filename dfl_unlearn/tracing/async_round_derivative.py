@@ -19,7 +19,7 @@ from dfl_unlearn.engine.events.event_queue import (
     unpack_in_flight_models,
 )
 from dfl_unlearn.engine.events.local_steps import TurnChunk, TurnExecutor
-from dfl_unlearn.engine.events.round_schedule import RoundProgram, Row
+from dfl_unlearn.engine.events.round_operations import RoundProgram, Row
 from dfl_unlearn.engine.events.scheduler import EventPlanner
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.state import PeerState

@@ -47,11 +47,11 @@ from dfl_unlearn._core.progress import counted, phase
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.failures.round_faults import TrainingFaults
+from dfl_unlearn.engine.failures.faults_per_shard import TrainingFaults
 from dfl_unlearn.engine.record.effective_mixing_matrices import Mixing, RoundWeights
 from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     deviations_from_dsgd,
@@ -73,6 +73,12 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.simulation.simulator import retrain, samples_per_round
+from dfl_unlearn.tracing.derivative_by_trainer import (
+    build_round_derivative,
+    check_differentiable,
+    nondifferentiable_reason,
+    round_derivative_of,
+)
 from dfl_unlearn.tracing.influence_trace import (
     InfluenceMode,
     InfluenceTrace,
@@ -81,20 +87,14 @@ from dfl_unlearn.tracing.influence_trace import (
     mixing_power,
 )
 from dfl_unlearn.tracing.light_cone import event_mixing_traces, push_sum_masses
-from dfl_unlearn.tracing.round_derivative import Reversible
-from dfl_unlearn.tracing.save_traces import load_influence
-from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
-from dfl_unlearn.tracing.supported_trainers import (
-    build_round_derivative,
-    check_differentiable,
-    nondifferentiable_reason,
-    round_derivative_of,
-)
-from dfl_unlearn.tracing.through_joins import (
+from dfl_unlearn.tracing.replay_with_peer_joins import (
     replay_of,
     replayable_rounds,
     staged_mixing,
 )
+from dfl_unlearn.tracing.round_derivative import Reversible
+from dfl_unlearn.tracing.save_traces import load_influence
+from dfl_unlearn.tracing.state_reconstruction import Replay, TracedSamples
 
 _LOG = logging.getLogger(__name__)
 

@@ -20,12 +20,12 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import counted
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import deterministic_device, device_of, free_gpu_memory
-from dfl_unlearn.engine.failures.round_faults import (
+from dfl_unlearn.engine.failures.faults_per_shard import (
     TrainingFaults,
     mixing_sparsity_matrix,
     replica_shard_faults,
@@ -38,8 +38,8 @@ from dfl_unlearn.engine.rounds.shard import (
     slot_names,
     split_mixing_matrix,
 )
-from dfl_unlearn.engine.run import TrainedRun, continuation_config
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
 from dfl_unlearn.engine.trainers.dsgd_assumptions import Gap, why_dsgd_theory_fails
 from dfl_unlearn.engine.training.loop import state_after_join
 from dfl_unlearn.engine.training.memory_estimate import available_memory

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.engine.backend_inputs import EngineSetup
-from dfl_unlearn.engine.events.round_schedule import Row
+from dfl_unlearn.engine.events.round_operations import Row
 from dfl_unlearn.engine.events.scheduler import EventPlanner
 
 _TRACE = 1e-100  # lower bound on the influence at any peer that is reached

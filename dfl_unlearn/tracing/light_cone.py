@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.push_sum_mass import push_sum_matrices
 from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.engine.trainers.dsgd_assumptions import Gap, why_dsgd_theory_fails
 from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies

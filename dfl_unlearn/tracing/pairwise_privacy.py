@@ -19,22 +19,22 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.accounting.bounds.gossip_observers import observable_dp_rounds
-from dfl_unlearn.accounting.bounds.pairwise import NoisyGossip
+from dfl_unlearn.accounting.bounds.dp_gossip_single_observer import observable_dp_rounds
+from dfl_unlearn.accounting.bounds.pairwise_gossip_privacy import NoisyGossip
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import rdp_to_epsilon
 from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,
     InvalidPrivacyParameterError,
 )
-from dfl_unlearn.tracing.private_training_conditions import (
+from dfl_unlearn.tracing.pairwise_privacy_conditions import (
     NO_NOISE,
     ProvenBound,
     charged_rounds,

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
 

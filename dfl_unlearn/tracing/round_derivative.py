@@ -56,7 +56,7 @@ class Change:
 
 
 class RoundDerivative(Protocol):
-    """The derivative of a trainer's round; ``supported_trainers`` lists them."""
+    """The derivative of a trainer's round; ``derivative_by_trainer`` lists them."""
 
     def start(self, state: PeerState) -> Change:
         """Return the tangent of the initial state."""

@@ -2,7 +2,7 @@
 
 Batches use the same random keys and states the same block functions, so a replay is
 bitwise identical to the run, or within a tolerance on another platform (see
-``simulation.folder.platforms``). This is verified on the final state.
+``simulation.folder.cross_platform_tolerance``). This is verified on the final state.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,17 +17,17 @@ from dfl_unlearn._core.progress import counted
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.backend import make_local_backend
-from dfl_unlearn.engine.failures.round_faults import TrainingFaults
+from dfl_unlearn.engine.failures.faults_per_shard import TrainingFaults
 from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
-from dfl_unlearn.engine.run import TrainedRun, continuation_config
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import (
     MissingRecordError,
     ReplayDivergedError,
 )
-from dfl_unlearn.simulation.folder.platforms import (
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     PLATFORMS,
     TOLERANCE,
     relative_distance,

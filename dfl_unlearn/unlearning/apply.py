@@ -23,7 +23,7 @@ from dfl_unlearn.engine.personal_state import (
     personalized_params,
     without_curvature_statistics,
 )
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.memory_estimate import retraining_memory
 from dfl_unlearn.engine.training.protocol_timer import read_work_clock
 from dfl_unlearn.engine.training.round_observer import observing_rounds
@@ -63,9 +63,9 @@ from dfl_unlearn.unlearning.contracts import (
 )
 from dfl_unlearn.unlearning.cost import add_communication_cost
 from dfl_unlearn.unlearning.empty_request import empty_request_outcome
-from dfl_unlearn.unlearning.pairwise_exposure import with_pairwise_exposure
+from dfl_unlearn.unlearning.pairwise_privacy_note import with_pairwise_exposure
 from dfl_unlearn.unlearning.recovery_curve import RecoveryRecorder
-from dfl_unlearn.unlearning.request_limits import Screening, add_screening_advice
+from dfl_unlearn.unlearning.request_screening import Screening, add_screening_advice
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import (
     drop_stale_optimizer_state,
 )
@@ -83,7 +83,7 @@ from dfl_unlearn.unlearning.requests.residual_influence import (
 
 if TYPE_CHECKING:
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
-    from dfl_unlearn.unlearning.storage.attempts import OutcomeFolder
+    from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
 
 _log = logging.getLogger(__name__)
 
@@ -274,7 +274,7 @@ class _UnlearningAttempt:
             yield None
             return
         from dfl_unlearn.simulation.folder.run_folder import RunFolder
-        from dfl_unlearn.unlearning.storage.attempts import assign_request_id
+        from dfl_unlearn.unlearning.storage.attempt_folders import assign_request_id
 
         folder = RunFolder(path)
         with folder.locked():
@@ -301,7 +301,7 @@ class _UnlearningAttempt:
         """Fork the ledger; an attempt that fails before spending leaves no files."""
         run = self.run
         if folder is not None:
-            from dfl_unlearn.unlearning.storage.attempts import OutcomeFolder
+            from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
 
             self.storage = OutcomeFolder.open(folder, self.request, self.protocol, run)
         ledger = run.ledger.fork() if self.storage is None else self.storage.ledger(run)

@@ -7,7 +7,7 @@ from typing import cast
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import ambiguous_peer_note
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, unlearners

@@ -11,9 +11,9 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.match_inputs import topology_after_request
+from dfl_unlearn.engine.input_reconciliation import topology_after_request
 from dfl_unlearn.engine.messages.transport import Guard
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     MissingRecordError,
     SensitivityUnprovenError,

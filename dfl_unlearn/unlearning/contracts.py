@@ -26,9 +26,13 @@ from dfl_unlearn.data.forget import ForgetRequest, describe_request
 from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
-from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
-from dfl_unlearn.engine.run import CarriedOut, TrainedRun, describe_scored_test_samples
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import (
+    CarriedOut,
+    TrainedRun,
+    describe_scored_test_samples,
+)
 from dfl_unlearn.errors import InsecureNoiseError, RefusedError, UnknownNameError
 from dfl_unlearn.models.standalone_module import standalone_module
 from dfl_unlearn.registry import JoinedRegistry, Registry

@@ -10,7 +10,7 @@ from dfl_unlearn.engine.messages.simulated_time import (
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.messages.log import MessageLog
-    from dfl_unlearn.engine.run import TrainedRun
+    from dfl_unlearn.engine.trained_run import TrainedRun
 
 
 @dataclass(frozen=True, kw_only=True)

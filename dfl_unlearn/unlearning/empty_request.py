@@ -5,7 +5,7 @@ from dataclasses import replace
 from dfl_unlearn.accounting.certificate import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import MessageLog
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.exact import certify_without_noise
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
 

@@ -21,15 +21,15 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.curve_samples import SMALL_TEST_SET
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.scoring.curve_test_subset import SMALL_TEST_SET
 from dfl_unlearn.engine.scoring.inference import (
     Predictor,
     predicted_classes,
     row_blocks,
 )
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import samples_per_round
 from dfl_unlearn.engine.training.protocol_timer import untimed
 from dfl_unlearn.engine.training.round_observer import (

@@ -52,14 +52,14 @@ from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     GroupPrivacyError,
     NonPositiveCurvatureError,
     RefusedError,
 )
-from dfl_unlearn.evaluation.view import World, evaluate
+from dfl_unlearn.evaluation.evaluate_outcome import World, evaluate
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol

@@ -52,9 +52,9 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import RefusedError, UnsupportedModelError
-from dfl_unlearn.evaluation.view import World, evaluate
+from dfl_unlearn.evaluation.evaluate_outcome import World, evaluate
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer

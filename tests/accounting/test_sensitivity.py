@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from dfl_unlearn.accounting.noise.release import clip_rows, project_ball_
+from dfl_unlearn.accounting.noise.clip_and_add_noise import clip_rows, project_ball_
 
 PAIRS = 1000
 

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.simulation.simulator import load_run, resume, simulate
 from dfl_unlearn.unlearning.apply import unlearn

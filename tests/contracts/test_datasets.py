@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingDataError
 
 FROM_FILES = ("mnist", "fashion-mnist", "cifar10", "cifar100", "svhn", "image-parquet")

@@ -21,7 +21,7 @@ from trainings import (
 
 from dfl_unlearn import ForgetRequest, NewtonFisher, unlearn
 from dfl_unlearn.accounting.certificate import CLAIMED
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.cli.commands.list_ import list_
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.failures.plan import ScheduledChurn

@@ -16,9 +16,9 @@ from evaluation.outcomes import (
 from private_runs import private_outcome
 
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
-from dfl_unlearn.evaluation.view import EvaluationView
 
 every_metric = pytest.mark.parametrize("name", metrics.names())
 

@@ -8,9 +8,9 @@ import pytest
 
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.topology import mixing
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.mixing import mixing_rules
 from dfl_unlearn.topology.schedules import schedules
 

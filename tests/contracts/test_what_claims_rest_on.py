@@ -18,7 +18,7 @@ from worlds import BOUND, SETTINGS, asked_in, trained
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.data.datasets import standardization_assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import (

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.merge_requests import coalesce
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,

@@ -11,7 +11,7 @@ import torch
 
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,

@@ -11,7 +11,7 @@ from torch import nn
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.frozen_features import frozen_features, random_features
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip

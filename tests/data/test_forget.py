@@ -6,7 +6,7 @@ import torch
 
 from dfl_unlearn import compare, simulate
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,

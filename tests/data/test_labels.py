@@ -8,7 +8,7 @@ import torch
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.labels import infer_classes, natural_sort_key
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 
 

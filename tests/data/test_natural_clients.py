@@ -15,7 +15,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
-from dfl_unlearn.data.formats.data_directory import search_folders
+from dfl_unlearn.data.formats.search_path_and_subsets import search_folders
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores
 from dfl_unlearn.errors import MissingDataError
 

@@ -21,9 +21,9 @@ from torchvision.datasets import CIFAR10, MNIST, FakeData
 
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.formats import in_memory
+from dfl_unlearn.data.formats import tensor_conversion
 from dfl_unlearn.data.frozen_features import random_features
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DataError, ResourceError
 
 X = torch.arange(24.0).reshape(12, 2)
@@ -255,7 +255,7 @@ def test_too_many_rows_are_refused_before_they_are_read(monkeypatch):
         read.append(row)
         return torch.zeros(1000, 1000), 0
 
-    monkeypatch.setattr(in_memory, "_SHARE", 0.0)
+    monkeypatch.setattr(tensor_conversion, "_SHARE", 0.0)
     with pytest.raises(
         ResourceError, match=r"peer 0: 6000012 samples need 2\.4e\+04 GB"
     ):

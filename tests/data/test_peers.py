@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.frozen_features import random_features
-from dfl_unlearn.data.peers import PeerData, TensorBatch
+from dfl_unlearn.data.peer_data import PeerData, TensorBatch
 from dfl_unlearn.errors import (
     DataError,
     InvalidArgumentError,

@@ -7,7 +7,7 @@ import torch
 from dfl_unlearn.data.backdoor_trigger import CORNERS, Backdoor, Trigger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.frozen_features import random_features
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.poisoning import backdoored, mislabelled
 from dfl_unlearn.errors import (
     DataError,

@@ -10,7 +10,7 @@ from sklearn.datasets import load_breast_cancer, load_digits
 from dfl_unlearn.data import datasets as sources
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import InvalidArgumentError
 
 

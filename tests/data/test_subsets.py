@@ -11,7 +11,7 @@ import torch
 from dfl_unlearn._core.dataclass_parsing import declared_settings
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 
 

@@ -30,7 +30,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 

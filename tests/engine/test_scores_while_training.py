@@ -9,7 +9,7 @@ from torch import nn
 
 from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
 from dfl_unlearn.data import subsampled_test_set
-from dfl_unlearn.engine.rounds import evaluation_history
+from dfl_unlearn.engine.rounds import evaluation_and_run_digest
 from dfl_unlearn.engine.scoring import per_sample_scores, sampled_estimate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidArgumentError
@@ -79,7 +79,7 @@ def test_the_estimate_of_peers_that_agree_is_their_score(monkeypatch, name):
     model = as_model(name, data)
     params = model.init(RngTree(1)).repeat(30, 1)
     params[:10] = 100.0  # of peers that have left
-    true = evaluation_history.peer_scores(model, params, data)
+    true = evaluation_and_run_digest.peer_scores(model, params, data)
     blocks = scored_blocks(monkeypatch, "approximate_mean_scores")
     found = sampled_estimate.estimated_scores(
         model, params, data, rng=RngTree(0), left=range(10)

@@ -10,7 +10,7 @@ import torch
 from networks import blobs, full_batch, path4, r4_data, ridge
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
 from dfl_unlearn.engine.callbacks import ProgressLog
@@ -31,8 +31,8 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation import simulator
 from dfl_unlearn.simulation.simulator import continue_training, retrain, simulate
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 DATA = blobs([20, 7, 12, 9, 15])
 SHORT = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2)

@@ -11,10 +11,10 @@ from torch import nn
 from dfl_unlearn import simulate, unlearn
 from dfl_unlearn.data.backdoor_trigger import Backdoor, Trigger
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run import state_digest
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology

@@ -8,7 +8,7 @@ from oracles import attacks as oracle
 from scipy.stats import norm
 
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.evaluation.attack_formulas import (
+from dfl_unlearn.evaluation.mia_scores_and_divergences import (
     auc,
     best_balanced_accuracy,
     entropy,

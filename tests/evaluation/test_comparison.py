@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, MissingInputError
-from dfl_unlearn.evaluation.benchmark import (
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
+from dfl_unlearn.evaluation.method_comparison import (
     FOUR,
     MINIMUM,
     Line,
@@ -20,7 +21,6 @@ from dfl_unlearn.evaluation.benchmark import (
     read_lines,
     write_lines,
 )
-from dfl_unlearn.evaluation.view import evaluate
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer

@@ -8,12 +8,16 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.svm import SVC
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.evaluation.attack_formulas import entropy, modified_entropy, softmax
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import classifier_attacks, metrics
+from dfl_unlearn.evaluation.mia_scores_and_divergences import (
+    entropy,
+    modified_entropy,
+    softmax,
+)
 from dfl_unlearn.evaluation.nonmembers import matched_nonmembers
-from dfl_unlearn.evaluation.view import EvaluationView
 
 
 def value(name, outcome, world="after"):

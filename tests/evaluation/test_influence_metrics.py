@@ -13,12 +13,12 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate
 from dfl_unlearn.evaluation.metrics import influence_spread as module
 from dfl_unlearn.evaluation.metrics import metrics
-from dfl_unlearn.evaluation.view import EvaluationView, evaluate
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.schedules import Constant
 from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
 from dfl_unlearn.unlearning.apply import unlearn

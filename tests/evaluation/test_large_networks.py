@@ -5,7 +5,7 @@ import torch
 
 from dfl_unlearn.data import subsampled_test_set
 from dfl_unlearn.engine.scoring import inference
-from dfl_unlearn.evaluation import view
+from dfl_unlearn.evaluation import evaluate_outcome
 from dfl_unlearn.experiment import read_experiment, run_experiment
 
 
@@ -13,7 +13,7 @@ from dfl_unlearn.experiment import read_experiment, run_experiment
 def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path):
     monkeypatch.setattr(subsampled_test_set, "MOST", 300)
     monkeypatch.setattr(subsampled_test_set, "LEAST_ROWS", 10)
-    monkeypatch.setattr(view, "_QUIET_SECONDS", 0.0)
+    monkeypatch.setattr(evaluate_outcome, "_QUIET_SECONDS", 0.0)
     experiment = read_experiment(
         {
             "topology": {"use": "ring", "n": 6},
@@ -30,10 +30,10 @@ def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path)
     part = f"measured on 50 of {len(run.data.test)} test samples"
     assert part in lines[1]
     assert part in str(run)
-    view.evaluate(outcome, "test-accuracy", tell=lines.append)
+    evaluate_outcome.evaluate(outcome, "test-accuracy", tell=lines.append)
     assert lines[-1] == "measuring retrain: test-accuracy, 1 of 1"
 
-    seen = view.EvaluationView.of(outcome)
+    seen = evaluate_outcome.EvaluationView.of(outcome)
     looped = [run.model.sample_losses(row, run.data.test) for row in seen.after.params]
     monkeypatch.setattr(inference, "BLOCK_FLOATS", 500)
     torch.testing.assert_close(seen.losses(run.data.test).float(), torch.stack(looped))

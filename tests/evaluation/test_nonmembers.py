@@ -6,15 +6,15 @@ import torch
 from evaluation.outcomes import linear_model, outcome_of, random_outcome
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation import nonmembers
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.nonmembers import (
     loss_attack_samples,
     matched_nonmembers,
     subsample_evenly,
 )
-from dfl_unlearn.evaluation.view import EvaluationView
 
 
 def labelled_view(forget, keep, test, **options):

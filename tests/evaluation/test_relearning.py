@@ -3,8 +3,8 @@ import torch
 from evaluation.outcomes import linear_model, outcome_of, random_data, random_outcome
 
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics, relearn_time
-from dfl_unlearn.evaluation.view import EvaluationView
 
 
 def steps(outcome, world="after"):

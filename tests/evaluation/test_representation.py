@@ -7,14 +7,14 @@ from evaluation.outcomes import hidden_outcome, outcome_of, random_outcome
 from torch import nn
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.evaluation.metrics import representation_attack as module
 from dfl_unlearn.evaluation.metrics.representation_attack import (
     sample_attack_training_data,
 )
-from dfl_unlearn.evaluation.view import EvaluationView, evaluate
 from dfl_unlearn.models.flat import FlatModel
 
 NAME = "mia-representation"

@@ -21,7 +21,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
-from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
 from dfl_unlearn.errors import (
     DflUnlearnError,
     NumericalError,

@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 from dfl_unlearn.errors import InvalidArgumentError, MissingRecordError
-from dfl_unlearn.evaluation.benchmark import CONTROLS, MINIMUM, Line
+from dfl_unlearn.evaluation.method_comparison import CONTROLS, MINIMUM, Line
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.single_model.interface import methods, row_methods
 

@@ -20,8 +20,8 @@ from fuzz.mutate import edited, json_edits, steps
 from fuzz.stored_targets import CRC, chained, committed_run, summed, tiny_run
 
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.evaluation.audits.save_results import load_audits
 from dfl_unlearn.reporting.results.ledgers import RunLedgers
 from dfl_unlearn.simulation.folder.checkpoint import _json_hash
@@ -215,7 +215,7 @@ def _resume(scratch: Path) -> Bench:
 
     Damage in a checkpoint must not change what a resumed run ends with.
     """
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
     from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 
     data = PeerData.load("gaussian-classes", peers=4, dataset_options={"dim": 3})

@@ -18,7 +18,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.experiment import load_experiment, read_experiment
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.simulator import load_run
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 GRAPHML = (

@@ -15,8 +15,8 @@ from dfl_unlearn.experiment import (
     read_experiment,
     to_config,
 )
-from dfl_unlearn.topology.files import load_topology, save_graph
 from dfl_unlearn.topology.generators import topologies
+from dfl_unlearn.topology.load_and_save import load_topology, save_graph
 
 _FULL = {
     **DEMO,
@@ -174,7 +174,7 @@ def _request(scratch: Path) -> Bench:
 
 
 def _preset(scratch: Path) -> Bench:
-    from dfl_unlearn.topology.files import _bundled_files
+    from dfl_unlearn.topology.load_and_save import _bundled_files
 
     path, words = scratch / "preset.toml", _words()
     files = [p for p in _bundled_files().values() if p.suffix == ".toml"]

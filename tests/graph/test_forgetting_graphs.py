@@ -9,7 +9,7 @@ from scipy.sparse import csr_array
 from small_graphs import solved, trained, whole_karate
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.accounting.noise.release import simulated_unit_noise
+from dfl_unlearn.accounting.noise.clip_and_add_noise import simulated_unit_noise
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
     MissingInputError,

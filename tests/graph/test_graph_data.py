@@ -138,7 +138,7 @@ def test_a_node_is_forgotten_once():
 
 
 def test_rows_and_graphs_have_requests_of_their_own():
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
 
     with pytest.raises(UnsupportedRequestError, match=r"ForgetRequest\.graph"):
         apply_request(whole_karate(), ForgetRequest.samples(0, [1]))

@@ -16,7 +16,7 @@ from safetensors.numpy import save_file
 from dfl_unlearn import PeerData, SimulationConfig, load_run, load_topology, simulate
 from dfl_unlearn._core.files.array_file import MAX_MEMBERS, read_arrays
 from dfl_unlearn.data.datasets import datasets
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,

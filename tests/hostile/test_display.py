@@ -23,7 +23,7 @@ from dfl_unlearn.reporting.plots._style import STYLE, escape_label
 from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.reporting.plots.paper.text_wrapping import wrap_to_width
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.topology.files import save_graph
+from dfl_unlearn.topology.load_and_save import save_graph
 
 NASTY = (
     "=HYPERLINK(1)",

@@ -11,7 +11,7 @@ from dfl_unlearn._core.run_size_limits import (
     PEERS,
     check_limit,
 )
-from dfl_unlearn.accounting.bounds.gossip_observers import linear_view_gdp_mu
+from dfl_unlearn.accounting.bounds.dp_gossip_single_observer import linear_view_gdp_mu
 from dfl_unlearn.accounting.bounds.network_dp import network_dp_pairwise
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.engine.messages import transport

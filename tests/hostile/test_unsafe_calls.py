@@ -84,7 +84,7 @@ ALLOWED = {
     # Their states are only read, to notice a module that draws from them.
     "dfl_unlearn/models/layer_tracer.py": {"random", "numpy.random.get_state"},
     # A sweep sends a user's objects to the workers that it started; none is stored.
-    "dfl_unlearn/experiment/sweeps/shipping.py": {"cloudpickle"},
+    "dfl_unlearn/experiment/sweeps/case_serialization.py": {"cloudpickle"},
     # Sockets are checked there after every start of Ray.
     "dfl_unlearn/engine/ray/runtime.py": {"ray.init"},
     # Planetoid's files, pinned by hash, through an allow-list of six globals.
@@ -92,11 +92,12 @@ ALLOWED = {
 }
 # Modules are imported by name where the names are ours: registries and lazy commands.
 IMPORTERS = {
-    "dfl_unlearn/_core/dependencies.py",  # ``of_call`` checks that names are literals
+    # ``of_call`` checks that names are literals:
+    "dfl_unlearn/_core/missing_dependency_errors.py",
     "dfl_unlearn/__init__.py",
     "dfl_unlearn/_moved.py",
     "dfl_unlearn/cli/commands/list_.py",
-    "dfl_unlearn/cli/user_files.py",  # and the file that the user names with --import
+    "dfl_unlearn/cli/import_user_components.py",  # and the file given to --import
     "dfl_unlearn/data/extractors/hub_model_lookup.py",
     "dfl_unlearn/flower/__init__.py",
     "dfl_unlearn/flower/app_loading.py",  # and the app that the user asks to run

@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from dfl_unlearn import simulate
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData, TensorBatch
+from dfl_unlearn.data.peer_data import PeerData, TensorBatch
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel, LinearStack, Segment
 from dfl_unlearn.models.zoo import models

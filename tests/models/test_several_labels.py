@@ -22,8 +22,8 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.errors import DataError, DflUnlearnError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics
-from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.models.as_model import as_model
 
 X = torch.randn(60, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
@@ -14,7 +14,7 @@ from dfl_unlearn.models.sequential.smooth_relu import SmeLU
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 BETA = 0.5
 SPECIAL = [-torch.inf, -1e300, -7.0, -0.5, 0.0, 0.5, 0.75, 1e300, torch.inf]

@@ -20,7 +20,7 @@ from unlearning.certificates import test_adaptivity, test_ledger_truth
 from dfl_unlearn.accounting import certificate
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.graph.methods.graph_editor import GraphEditor
 from dfl_unlearn.graph.networks.ridge import (
     RidgeState,
@@ -29,7 +29,7 @@ from dfl_unlearn.graph.networks.ridge import (
 )
 from dfl_unlearn.unlearning import apply
 from dfl_unlearn.unlearning.certificates.shared_assumptions import release_recipients
-from dfl_unlearn.unlearning.protocols.newton import variant
+from dfl_unlearn.unlearning.protocols.newton import variant_base_class
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 
@@ -141,7 +141,7 @@ FAULTS = [
         name="who holds a model from before is named as an observer",
         test=lambda: test_what_claims_rest_on.check_observers("newton-fisher, view"),
         plant=lambda: mock.patch.object(
-            variant, "observers_without_prior_view", release_recipients
+            variant_base_class, "observers_without_prior_view", release_recipients
         ),
     ),
 ]

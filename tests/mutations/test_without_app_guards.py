@@ -11,8 +11,8 @@ from dfl_unlearn import LocalSteps
 from dfl_unlearn.engine.rounds import round_recorder
 from dfl_unlearn.engine.rounds.local_training import LocalWork
 from dfl_unlearn.flower import client_as_local_update, server_based_training
-from dfl_unlearn.simulation.folder import serialization
-from dfl_unlearn.tracing import exact_influence, supported_trainers
+from dfl_unlearn.simulation.folder import config_and_request_json
+from dfl_unlearn.tracing import derivative_by_trainer, exact_influence
 from dfl_unlearn.unlearning.protocols.at_peer import network_rewind
 
 
@@ -43,7 +43,7 @@ REMOVED = {
         guards.test_the_network_is_not_rewound,
     ),
     "the derivative does not ask": (
-        (supported_trainers, "why_dsgd_theory_fails", giving("")),
+        (derivative_by_trainer, "why_dsgd_theory_fails", giving("")),
         guards.test_influence_has_no_derivative,
     ),
     "the bound does not ask": (
@@ -63,7 +63,7 @@ REMOVED = {
         guards.test_a_worker_loads_the_partitions_of_its_own_peers,
     ),
     "stored steps are read as the engine's": (
-        (serialization, "_local_steps_from_dict", giving(LocalSteps())),
+        (config_and_request_json, "_local_steps_from_dict", giving(LocalSteps())),
         guards.test_a_stored_run_goes_on_with_its_app,
     ),
     "a folder's app is imported": (

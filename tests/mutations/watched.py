@@ -23,14 +23,14 @@ from noises import measured, noise_of
 
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.accounting.noise import release as release_module
+from dfl_unlearn.accounting.noise import clip_and_add_noise as release_module
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData, TensorBatch
+from dfl_unlearn.data.peer_data import PeerData, TensorBatch
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingRecordError, StaleModelError
 from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
 from dfl_unlearn.models.curvature.newton import newton_step
@@ -50,7 +50,7 @@ from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.protocols.rr_du.token import Token
+from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 
 
 @functools.cache

@@ -9,7 +9,7 @@ from mutations import detectors
 from networks import blobs
 
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
-from dfl_unlearn.accounting.noise.release import clip_rows
+from dfl_unlearn.accounting.noise.clip_and_add_noise import clip_rows
 from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig

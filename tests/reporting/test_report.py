@@ -8,7 +8,7 @@ from networks import blobs
 from results.handmade import made_outcome, made_run, three_outcomes
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
 from dfl_unlearn.errors import InvalidArgumentError, StoreWriteError

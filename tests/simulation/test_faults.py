@@ -21,7 +21,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
     StoreWriteError,
 )
-from dfl_unlearn.simulation.folder.log import read_intact_log_records
+from dfl_unlearn.simulation.folder.event_log import read_intact_log_records
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 ROWS = [{"type": "metric", "round": i, "value": i / 7} for i in range(100)]

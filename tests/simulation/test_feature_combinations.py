@@ -23,7 +23,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.experiment import run_experiment
 from dfl_unlearn.experiment.config_files import read_experiment
-from dfl_unlearn.tracing.private_training_conditions import proven_bound
+from dfl_unlearn.tracing.pairwise_privacy_conditions import proven_bound
 
 CONFIG = SimulationConfig(rounds=2)
 

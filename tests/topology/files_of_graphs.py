@@ -2,7 +2,7 @@
 
 import warnings
 
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 
 def links(topology):

@@ -11,9 +11,9 @@ from dfl_unlearn import Topology, load_topology
 from dfl_unlearn.errors import DflUnlearnError, TopologyError
 from dfl_unlearn.topology.schedules import resolve_schedule
 from dfl_unlearn.topology.time_varying.base import ChangingNetwork
+from dfl_unlearn.topology.time_varying.base_k_graph import BaseGraph
 from dfl_unlearn.topology.time_varying.epidemic import EpidemicLocal, EpidemicOracle
 from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
-from dfl_unlearn.topology.time_varying.finite_time import BaseGraph
 from dfl_unlearn.topology.time_varying.matching import RandomMatching
 from dfl_unlearn.topology.time_varying.mobility import Mobility
 

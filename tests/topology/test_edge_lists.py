@@ -7,7 +7,7 @@ import pytest
 from files_of_graphs import read
 
 from dfl_unlearn.errors import DisconnectedGraphError, InputFileError, TopologyError
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 PATH = ("0 1 2", "0-1 1-2", "")
 WEIGHED = ("a b c", "a-b:2.5 b-c:1", "")

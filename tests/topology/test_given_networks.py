@@ -10,9 +10,9 @@ from dfl_unlearn.errors import (
     TopologyError,
     UnknownNameError,
 )
-from dfl_unlearn.topology.files import load_topology, save_graph
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.input_conversion import as_topology
+from dfl_unlearn.topology.load_and_save import load_topology, save_graph
 
 RING = nx.to_numpy_array(nx.cycle_graph(6))
 

@@ -12,7 +12,7 @@ from dfl_unlearn.errors import (
     TopologyError,
     UnsafeFormatError,
 )
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 XML = """<?xml version="1.0" encoding="{}"?>
 <graphml xmlns="http://graphml.graphdrawing.org/xmlns">

@@ -4,8 +4,8 @@ import networkx as nx
 import pytest
 
 from dfl_unlearn.errors import InvalidArgumentError, TopologyError
-from dfl_unlearn.topology.files import load_topology, save_graph
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology, save_graph
 
 WRITERS = {
     "g.graphml": nx.write_graphml,

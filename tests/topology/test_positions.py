@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.topology.files import load_topology, save_graph
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology, save_graph
 
 PLACES = {"oslo": (10.75, 59.9), "bern": (7.45, 46.9), "cork": (-8.5, 51.9)}
 WANTED = list(PLACES.values())

@@ -9,7 +9,7 @@ from dfl_unlearn.errors import (
     TopologyError,
 )
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.schedules import (
     Constant,
     OnePeerExponential,

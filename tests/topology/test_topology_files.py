@@ -23,14 +23,14 @@ from dfl_unlearn.errors import (
     UnsupportedFormatError,
 )
 from dfl_unlearn.topology import simple_graph
-from dfl_unlearn.topology.files import (
+from dfl_unlearn.topology.generators import topologies
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import (
     graph_names,
     load_topology,
     preset_names,
     save_graph,
 )
-from dfl_unlearn.topology.generators import topologies
-from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.readers import graphml_gexf as _xml
 
 HEAD = """<?xml version="1.0" encoding="UTF-8"?>
@@ -96,7 +96,7 @@ def test_the_pinned_karate_club_is_zacharys():
 
 
 def test_bundled_graphs_name_no_path_of_a_machine():
-    from dfl_unlearn.topology.files import _bundled_files
+    from dfl_unlearn.topology.load_and_save import _bundled_files
 
     for path in _bundled_files().values():
         text = path.read_text()
@@ -238,7 +238,7 @@ def test_a_failed_write_keeps_the_old_file(tmp_path, monkeypatch):
     def full(_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("dfl_unlearn.topology.files.os.fsync", full)
+    monkeypatch.setattr("dfl_unlearn.topology.load_and_save.os.fsync", full)
     with pytest.raises(StoreWriteError, match="No space left"):
         save_graph(load_topology("ring", n=9), path)
     assert load_topology(path).n == 5

@@ -17,8 +17,8 @@ from dfl_unlearn.errors import (
     UnknownNameError,
     UnknownPeerError,
 )
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 
 def network(name, n=None):

@@ -8,7 +8,7 @@ import pytest
 from networks import blobs
 
 from dfl_unlearn import SimulationConfig, load_topology, simulate
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import UnknownPeerError
 from dfl_unlearn.tracing.influence_trace import mixing_power

@@ -24,7 +24,7 @@ from dfl_unlearn.errors import NumericalError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain, simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.tracing.independent_trainings import (
     continue_replicas,
     retrain_replicas_from_scratch,

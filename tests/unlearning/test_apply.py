@@ -12,7 +12,7 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import state_digest
+from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import (
     InvalidForgetSetError,
     InvalidTypeError,

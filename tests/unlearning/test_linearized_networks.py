@@ -26,7 +26,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models import linearized
 from dfl_unlearn.models.zoo import logistic, mlp
 from dfl_unlearn.unlearning.attempt_identity import identify_attempt
-from dfl_unlearn.unlearning.network_from_linearized import train_ordinary
+from dfl_unlearn.unlearning.train_from_linearized import train_ordinary
 
 pytestmark = pytest.mark.long
 SHORT = SimulationConfig(rounds=3, evaluate_every=0)

@@ -7,7 +7,7 @@ from networks import blobs, full_batch, r4_data, r4_request, ridge
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import CarriedOut, state_digest
+from dfl_unlearn.engine.trained_run import CarriedOut, state_digest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -23,7 +23,7 @@ from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.request_limits import Screening
+from dfl_unlearn.unlearning.request_screening import Screening
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 DATA = blobs([12, 20, 9, 10])

@@ -414,7 +414,7 @@ class PrivacyLedger:
             observer: Restrict to this observer or colluding set; None for all.
             delta: Total delta at which to report epsilon; None uses the budget's.
             sent: Owner -> peer -> messages sent before any request, see
-                ``engine.messages.training_exposure.messages_by_owner``; None leaves
+                ``engine.messages.pre_request_exposure.messages_by_owner``; None leaves
                 them out.
 
         Returns:

@@ -61,7 +61,7 @@ def ledger(
 
     from dfl_unlearn.accounting.ledger.composition import format_rows
     from dfl_unlearn.reporting.results.ledgers import RunLedgers
-    from dfl_unlearn.tracing.private_training_conditions import NO_NOISE
+    from dfl_unlearn.tracing.pairwise_privacy_conditions import NO_NOISE
 
     books = RunLedgers.of(find_run_folder(run_name))
     if verify:

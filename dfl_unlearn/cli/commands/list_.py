@@ -75,7 +75,7 @@ def list_(
                 "  support is shown for default settings; --json gives the reasons"
             )
         if title == "topologies":
-            from dfl_unlearn.topology.files import graph_names
+            from dfl_unlearn.topology.load_and_save import graph_names
 
             print_even_if_quiet(
                 f"  or a bundled graph: {', '.join(graph_names())}; or a graph file"
@@ -169,7 +169,7 @@ def _trainer_capabilities(registry: "Registry[Any]", name: str) -> dict[str, Any
     if registry.kind != "trainers":
         return {}
     from dfl_unlearn.engine.config import SimulationConfig
-    from dfl_unlearn.tracing.supported_trainers import supported_influence_modes
+    from dfl_unlearn.tracing.derivative_by_trainer import supported_influence_modes
     from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 
     try:

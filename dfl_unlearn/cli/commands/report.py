@@ -38,7 +38,7 @@ def report(
 ) -> None:
     """Regenerate the figures and HTML report of a run or sweep, with all outcomes."""
     set_common_options(runs, as_json, quiet, debug)
-    from dfl_unlearn.evaluation.view import evaluate
+    from dfl_unlearn.evaluation.evaluate_outcome import evaluate
     from dfl_unlearn.experiment.run_unlearning import write_results
     from dfl_unlearn.experiment.schema import ReportSection
     from dfl_unlearn.reporting.results.flower_app import APP

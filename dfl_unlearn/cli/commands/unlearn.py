@@ -141,11 +141,11 @@ def unlearn(
     """
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
-    from dfl_unlearn.evaluation.view import evaluate
+    from dfl_unlearn.evaluation.evaluate_outcome import evaluate
     from dfl_unlearn.simulation.simulator import load_run
     from dfl_unlearn.unlearning.apply import unlearn as run_unlearning
     from dfl_unlearn.unlearning.contracts import unlearners
-    from dfl_unlearn.unlearning.request_limits import Screening
+    from dfl_unlearn.unlearning.request_screening import Screening
     from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, kept_certificate
 
     how: UnlearningProtocol = build_protocol_or_method(

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.extractors.interface import FeatureOptions, summarize_error
-from dfl_unlearn.data.formats.data_directory import cache_folder
+from dfl_unlearn.data.formats.search_path_and_subsets import cache_folder
 
 _VERSION = 1  # of preprocessing and pooling; increment when either changes
 _TABLE = "CREATE TABLE IF NOT EXISTS features (row BLOB PRIMARY KEY, value, crc)"

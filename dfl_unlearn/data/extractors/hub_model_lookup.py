@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dependencies import install_command
+from dfl_unlearn._core.missing_dependency_errors import install_command
 from dfl_unlearn.data.extractors.interface import FeatureOptions, summarize_error
 from dfl_unlearn.errors import DependencyError, MissingDataError, UnknownNameError
 

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
-from dfl_unlearn._core.dependencies import import_library
-from dfl_unlearn._core.module_copies import detached_attributes
+from dfl_unlearn._core.missing_dependency_errors import import_library
+from dfl_unlearn._core.torch_deepcopy import detached_attributes
 from dfl_unlearn.data.extractors.cache import feature_cache_key
 from dfl_unlearn.data.extractors.extraction import extract_batch_features
 from dfl_unlearn.data.extractors.image_preprocessing import Preprocessing

@@ -34,7 +34,7 @@ from dfl_unlearn.data.extractors.torch_modules import (
 )
 from dfl_unlearn.data.fitted_transform import FittedTransform, inputs_digest
 from dfl_unlearn.data.formats.document_bytes_and_dates import texts_to_padded_bytes
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
 
 _TRIGGERED = 2000  # test images to trigger; as many as ``attack-success`` uses

@@ -25,6 +25,7 @@ from pyarrow import csv as arrow_csv
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES
+from dfl_unlearn.data.formats.column_names_and_types import folded
 from dfl_unlearn.data.formats.csv_numbers import (
     cast_numbers,
     infer_decimal_mark,
@@ -32,7 +33,6 @@ from dfl_unlearn.data.formats.csv_numbers import (
     number_cells,
     parse_numbers,
 )
-from dfl_unlearn.data.formats.table_columns import folded
 from dfl_unlearn.errors import DataError, InputFileError
 
 _SEPARATORS = (",", ";", "\t", "|")

@@ -13,17 +13,20 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, held_out
-from dfl_unlearn.data.formats.document_bytes_and_dates import (
-    earliest_date,
-    texts_to_padded_bytes,
-)
-from dfl_unlearn.data.formats.in_memory import as_labels, frame_to_tensor
-from dfl_unlearn.data.formats.table_columns import (
+from dfl_unlearn.data.formats.column_names_and_types import (
     folded,
     with_numeric_types,
     with_string_names,
 )
-from dfl_unlearn.data.formats.table_inputs import fit_statistics, plan_inputs
+from dfl_unlearn.data.formats.document_bytes_and_dates import (
+    earliest_date,
+    texts_to_padded_bytes,
+)
+from dfl_unlearn.data.formats.one_hot_and_column_statistics import (
+    fit_statistics,
+    plan_inputs,
+)
+from dfl_unlearn.data.formats.tensor_conversion import as_labels, frame_to_tensor
 from dfl_unlearn.data.labels import (
     LabelEncoding,
     encode_labels,

@@ -9,9 +9,9 @@ from typing import Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.datasets import Dataset, datasets
+from dfl_unlearn.data.formats.column_names_and_types import folded
 from dfl_unlearn.data.formats.dataframes import ColumnRoles, dataset_from_dataframes
 from dfl_unlearn.data.formats.parquet_table import read_parquet
-from dfl_unlearn.data.formats.table_columns import folded
 from dfl_unlearn.data.labels import inferred_task_assumption, targets_could_be_classes
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedFormatError
 

@@ -11,14 +11,17 @@ from typing import Any
 import torch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dependencies import import_library
+from dfl_unlearn._core.missing_dependency_errors import import_library
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.data.formats.data_directory import cache_folder, search_folders
 from dfl_unlearn.data.formats.parquet_images import (
     describe_encodings,
     find_train_and_test_files,
     read_images,
+)
+from dfl_unlearn.data.formats.search_path_and_subsets import (
+    cache_folder,
+    search_folders,
 )
 from dfl_unlearn.errors import (
     DataError,

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.data.formats.data_directory import (
+from dfl_unlearn.data.formats.search_path_and_subsets import (
     random_subset_indices,
     search_folders,
 )

@@ -19,17 +19,17 @@ from dfl_unlearn.engine.events.event_queue import (
     unpack_in_flight_models,
 )
 from dfl_unlearn.engine.events.local_steps import TurnChunk, TurnExecutor
-from dfl_unlearn.engine.events.round_schedule import RoundProgram, Row
+from dfl_unlearn.engine.events.round_operations import RoundProgram, Row
 from dfl_unlearn.engine.events.scheduler import EventPlanner
 from dfl_unlearn.engine.events.settings_checks import check_event_settings
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.record.training_record import TrainingRecord
-from dfl_unlearn.engine.rounds.chunk_view import torch_optimizer_state_names
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.least_squares_backend import (
     ClosedFormBackend,
     is_closed_form,
 )
+from dfl_unlearn.engine.rounds.peer_chunk_executor import torch_optimizer_state_names
 from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.state import PeerState

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.engine.events.round_schedule import Row
+from dfl_unlearn.engine.events.round_operations import Row
 from dfl_unlearn.engine.trainers.asynchronous.interface import Event, ModelHandle
 
 PEERS = "events.peers"

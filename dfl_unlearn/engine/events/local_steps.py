@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.engine.backend_inputs import EngineSetup
-from dfl_unlearn.engine.events.round_schedule import LocalTurn
+from dfl_unlearn.engine.events.round_operations import LocalTurn
 from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan
 from dfl_unlearn.engine.kernels.interface import Figures, mark_empty_batches
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork

@@ -22,7 +22,7 @@ from torch import Tensor
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.edge_faults import RoundEdges
 from dfl_unlearn.engine.events.event_queue import EventQueue, QueuedEvent
-from dfl_unlearn.engine.events.round_schedule import Blend, LocalTurn, RoundProgram
+from dfl_unlearn.engine.events.round_operations import Blend, LocalTurn, RoundProgram
 from dfl_unlearn.engine.events.settings_checks import check_event_topology
 from dfl_unlearn.engine.failures.fault_models import Straggler
 from dfl_unlearn.engine.failures.plan import FaultPlan

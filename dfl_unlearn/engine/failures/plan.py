@@ -39,7 +39,7 @@ from dfl_unlearn.errors import InvalidArgumentError, UnknownPeerError
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
     from dfl_unlearn.engine.trainers.interface import Trainer
 
 __all__ = [

@@ -7,8 +7,8 @@ import numpy as np
 from scipy.sparse import csr_array
 
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.failures.faults_per_shard import TrainingFaults
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
-from dfl_unlearn.engine.failures.round_faults import TrainingFaults
 from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
 from dfl_unlearn.engine.trainers.push_sum import FLOOR, PushSum
 from dfl_unlearn.rng import RngTree

@@ -21,7 +21,7 @@ from dfl_unlearn.engine.kernels.interface import (
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.float64_support import DtypeAdapter
-from dfl_unlearn.models.modules.single_output import extract_logits
+from dfl_unlearn.models.modules.output_to_logits import extract_logits
 from dfl_unlearn.models.modules.vmap_dropout import (
     PerPeerDropoutMode,
     batched_training_mode,

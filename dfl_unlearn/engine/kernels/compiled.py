@@ -23,7 +23,7 @@ from dfl_unlearn.models.modules.explicit_generator_dropout import (
     peer_dropout_generators,
 )
 from dfl_unlearn.models.sequential.layer_list import LayerKind, LayerProgram
-from dfl_unlearn.models.sequential.parameter_layout import LossName
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 _LOSSES: tuple[LossName, ...] = ("cross-entropy", "binary-logistic", "squared-error")
 _MASK_BYTES = 2**22  # dropout masks drawn at once, unless one step needs more

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfl_unlearn._core.files.temp_folder import folders_for_executables
-from dfl_unlearn.data.formats.data_directory import cache_folder
+from dfl_unlearn.data.formats.search_path_and_subsets import cache_folder
 from dfl_unlearn.errors import DependencyError
 
 _log = logging.getLogger(__name__)

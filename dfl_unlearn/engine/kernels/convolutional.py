@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
-from dfl_unlearn.engine.kernels.stacked import losses_and_output_gradients
+from dfl_unlearn.engine.kernels.batched_linear_mlp import losses_and_output_gradients
 from dfl_unlearn.models.sequential.convnet_recognition import ConvLayer, ConvStack
 
 Floats = NDArray[np.floating]

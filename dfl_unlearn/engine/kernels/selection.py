@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.bfloat16 import is_emulated, warn_if_emulated
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
 from dfl_unlearn.engine.device import device_of

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.engine.failures.byzantine import forge_messages_
-from dfl_unlearn.engine.failures.round_faults import ShardFaults
+from dfl_unlearn.engine.failures.faults_per_shard import ShardFaults
 from dfl_unlearn.engine.trainers.interface import ReceivedMessages
 
 Index = NDArray[np.int64]

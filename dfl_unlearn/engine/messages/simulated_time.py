@@ -31,7 +31,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._moved import forward_moved_names
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization, RoundFaults
 from dfl_unlearn.engine.messages.compute_and_link_speeds import (
     CommunicationStep,

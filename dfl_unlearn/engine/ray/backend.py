@@ -29,14 +29,14 @@ from dfl_unlearn.engine.available_resources import count_oom_kills
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.failures.round_faults import (
+from dfl_unlearn.engine.failures.faults_per_shard import (
     ShardFaults,
     TrainingFaults,
     mixing_sparsity_matrix,
     stale_slot_names,
 )
 from dfl_unlearn.engine.kernels.compiler import built_libraries
-from dfl_unlearn.engine.machine_facts import describe_machine
+from dfl_unlearn.engine.platform_fingerprint import describe_machine
 from dfl_unlearn.engine.ray.block_assignment import (
     assign_blocks_to_workers,
     block_bytes,

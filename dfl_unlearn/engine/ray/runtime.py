@@ -22,8 +22,8 @@ from typing import Any
 
 import psutil
 
-from dfl_unlearn._core.dependencies import import_library, require_posix
 from dfl_unlearn._core.files.temp_folder import make_socket_folder
+from dfl_unlearn._core.missing_dependency_errors import import_library, require_posix
 from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn.engine.available_resources import available_memory
 from dfl_unlearn.engine.config import check_ray_address

@@ -17,14 +17,14 @@ from numpy.typing import NDArray
 
 from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.failures.round_faults import ShardFaults
+from dfl_unlearn.engine.failures.faults_per_shard import ShardFaults
 from dfl_unlearn.engine.kernels.compiler import (
     IN_C,
     BuiltLibrary,
     load_library,
     reuse_prebuilt_libraries,
 )
-from dfl_unlearn.engine.machine_facts import check_matches_driver
+from dfl_unlearn.engine.platform_fingerprint import check_matches_driver
 from dfl_unlearn.engine.ray.fault_hook import (
     DiesWhenPickled,
     InjectedFaults,

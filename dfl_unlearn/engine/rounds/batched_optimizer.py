@@ -4,7 +4,7 @@ Most torch optimizers are element-wise, so one optimizer over the rows of severa
 is equivalent to one per peer, and its state also has one row per peer. This state stays
 local, is saved in checkpoints and is lost in a simulated crash. A one-time trial in
 ``optimizer_options`` determines the state's names and whether an optimizer is
-element-wise. The other optimizers run peer by peer; see ``layer_optimizer``.
+element-wise. The other optimizers run peer by peer; see ``layerwise_optimizer``.
 """
 
 from collections.abc import Iterator, Mapping

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core.progress import phase
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.record.training_record import DeferredResidual
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.state import PeerState

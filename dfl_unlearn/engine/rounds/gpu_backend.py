@@ -12,7 +12,7 @@ from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.device import deterministic_device
-from dfl_unlearn.engine.rounds.evaluation_history import is_evaluation_due
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import is_evaluation_due
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.rounds.shard import losses_and_norms_to_host

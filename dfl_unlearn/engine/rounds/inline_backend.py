@@ -8,7 +8,7 @@ import numpy as np
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.device import deterministic_device, device_of
-from dfl_unlearn.engine.failures.round_faults import (
+from dfl_unlearn.engine.failures.faults_per_shard import (
     TrainingFaults,
     mixing_sparsity_matrix,
 )

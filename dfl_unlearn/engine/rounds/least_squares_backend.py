@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import limited_threads

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs, index_to_slice
 from dfl_unlearn._core.bfloat16 import Bfloat16Mode
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.device import device_of, to_device
 from dfl_unlearn.engine.kernels.autograd import (
@@ -22,6 +22,8 @@ from dfl_unlearn.engine.kernels.autograd import (
     ModuleGradient,
 )
 from dfl_unlearn.engine.kernels.batch_sampling import Batches, BatchPlan
+from dfl_unlearn.engine.kernels.batched_linear_mlp import StackedKernel
+from dfl_unlearn.engine.kernels.batched_linear_mlp_gpu import GpuStackedKernel
 from dfl_unlearn.engine.kernels.compiled import AdamOptions, CompiledKernel
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.ghost_clipping import GhostGradient
@@ -41,13 +43,11 @@ from dfl_unlearn.engine.kernels.selection import (
     requested_or_default_kernel,
     require_compiled_program,
 )
-from dfl_unlearn.engine.kernels.stacked import StackedKernel
-from dfl_unlearn.engine.kernels.stacked_gpu import GpuStackedKernel
 from dfl_unlearn.engine.rounds.batched_optimizer import (
     BatchedOptimizer,
     editing_selected_rows,
 )
-from dfl_unlearn.engine.rounds.layer_optimizer import LayerOptimizer
+from dfl_unlearn.engine.rounds.layerwise_optimizer import LayerOptimizer
 from dfl_unlearn.engine.rounds.optimizer_options import BY_LAYER, SLOT
 from dfl_unlearn.engine.trainers.interface import round_participants
 from dfl_unlearn.errors import InvalidArgumentError

@@ -23,19 +23,12 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import allocate_uninitialized, take_rows
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import device_of, to_device, to_numpy
-from dfl_unlearn.engine.failures.round_faults import (
+from dfl_unlearn.engine.failures.faults_per_shard import (
     OWN_CHECKPOINT,
     ShardFaults,
     stale_slot_name,
 )
 from dfl_unlearn.engine.messages.inbox import Inbox
-from dfl_unlearn.engine.rounds.chunk_view import (
-    ChunkExecutor,
-    ChunkRows,
-    local_step_state_names,
-    restoring_idle_rows,
-    torch_optimizer_state_names,
-)
 from dfl_unlearn.engine.rounds.gossip_averaging import (
     DeviceWeights,
     as_csr,
@@ -45,6 +38,13 @@ from dfl_unlearn.engine.rounds.gossip_averaging import (
     with_values,
 )
 from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.peer_chunk_executor import (
+    ChunkExecutor,
+    ChunkRows,
+    local_step_state_names,
+    restoring_idle_rows,
+    torch_optimizer_state_names,
+)
 from dfl_unlearn.engine.trainers.interface import Report, optional_method, scalar_slots
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel

@@ -23,7 +23,7 @@ from dfl_unlearn.engine.scoring.inference import (
     row_blocks,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.sequential.parameter_layout import LinearLayer
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LinearLayer
 
 DEVICE_BYTES = 2**30  # on a GPU: a layer's inputs and outputs
 

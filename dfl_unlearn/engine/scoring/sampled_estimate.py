@@ -26,10 +26,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch, label_groups
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.subsampled_test_set import MOST, subsample_test_set
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.scoring.curve_samples import CURVE, curve_subset_size
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE, curve_subset_size
 from dfl_unlearn.engine.scoring.inference import find_duplicate_models
 from dfl_unlearn.engine.scoring.per_sample_scores import SampleScorer
 from dfl_unlearn.engine.state import PeerState

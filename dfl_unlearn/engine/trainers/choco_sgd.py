@@ -26,7 +26,7 @@ from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig, trainers
-from dfl_unlearn.engine.trainers.compression import (
+from dfl_unlearn.engine.trainers.compression_operators import (
     Compressor,
     Qsgd,
     RandomK,

@@ -3,10 +3,10 @@
 import numpy as np
 
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
-from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.curve_samples import CURVE
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED, POOL
+from dfl_unlearn.engine.trained_run import TrainedRun
 
 POINTS = 0.015
 """Smallest relevant gain in accuracy; it must also exceed two test samples."""

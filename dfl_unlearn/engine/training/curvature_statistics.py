@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core.arrays import raw_bytes
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import Backend
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
@@ -35,8 +35,8 @@ from dfl_unlearn.engine.rounds.least_squares_backend import (
     ClosedFormBackend,
     log_closed_form_round,
 )
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.protocol_timer import read_work_clock
 from dfl_unlearn.errors import ResourceError, UnsupportedModelError
 from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE

@@ -15,10 +15,10 @@ from torch import nn
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.norm_bounds import squared_norm_bound
-from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.table_dependence import largest_second_moment
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.preprocessing_assumptions import largest_second_moment
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.match_inputs import float_labels_to_classes
+from dfl_unlearn.engine.input_reconciliation import float_labels_to_classes
 from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel

@@ -14,8 +14,11 @@ import numpy as np
 
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.engine.rounds.evaluation_history import Evaluated
-from dfl_unlearn.engine.training.checkpointer import NullCheckpointer, TakeSnapshot
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import Evaluated
+from dfl_unlearn.engine.training.checkpointer_interface import (
+    NullCheckpointer,
+    TakeSnapshot,
+)
 from dfl_unlearn.engine.training.loop import TrainingPlan, train
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import InvalidArgumentError

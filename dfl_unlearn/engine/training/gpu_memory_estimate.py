@@ -7,7 +7,7 @@ overhead of CUDA and its libraries, about half a gigabyte.
 import math
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import SAMPLE_BYTES

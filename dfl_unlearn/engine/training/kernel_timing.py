@@ -12,7 +12,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
 from dfl_unlearn.engine.device import (

@@ -17,7 +17,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import Backend, peek_state
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import limited_threads
@@ -28,7 +28,7 @@ from dfl_unlearn.engine.callbacks import (
 )
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.events.backend import EventBackend, make_local_backend
-from dfl_unlearn.engine.failures.round_faults import FaultCounter
+from dfl_unlearn.engine.failures.faults_per_shard import FaultCounter
 from dfl_unlearn.engine.joins import Join, training_stages
 from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.messages.simulated_time import (
@@ -36,7 +36,7 @@ from dfl_unlearn.engine.messages.simulated_time import (
     sample_gradients_in_rounds,
 )
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.evaluation_history import (
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     Evaluated,
     describe_numerics,
     is_evaluation_due,
@@ -55,12 +55,15 @@ from dfl_unlearn.engine.rounds.least_squares_backend import (
 )
 from dfl_unlearn.engine.rounds.round_recorder import Recorder
 from dfl_unlearn.engine.rounds.shard import unaveraged_layer_slices
-from dfl_unlearn.engine.run import TrainedRun, continuation_config
-from dfl_unlearn.engine.scoring.curve_samples import CURVE
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import scoring_numerics_entries
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
 from dfl_unlearn.engine.trainers.interface import samples_clients
-from dfl_unlearn.engine.training.checkpointer import Checkpointer, NullCheckpointer
+from dfl_unlearn.engine.training.checkpointer_interface import (
+    Checkpointer,
+    NullCheckpointer,
+)
 from dfl_unlearn.engine.training.curvature_statistics import with_curvature_statistics
 from dfl_unlearn.engine.training.divergence_warning import DivergenceMonitor
 from dfl_unlearn.engine.training.memory_estimate import peak_training_memory

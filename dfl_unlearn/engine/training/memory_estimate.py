@@ -15,20 +15,20 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.subsampled_test_set import num_test_samples_used
 from dfl_unlearn.engine.available_resources import available_memory as available_memory
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.device import device_of, free_gpu_memory
-from dfl_unlearn.engine.failures.round_faults import stale_slot_names
+from dfl_unlearn.engine.failures.faults_per_shard import stale_slot_names
 from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.messages.inbox import AT_ONCE
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.local_training import blocks_per_unit, peers_per_chunk
 from dfl_unlearn.engine.rounds.shard import slot_names
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.scoring.inference import BLOCK_FLOATS, BLOCK_ROWS
 from dfl_unlearn.engine.scoring.per_sample_scores import peers_per_block
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.interface import optional_method, scalar_slots
 from dfl_unlearn.engine.training.gpu_memory_estimate import (
     gpu_memory_breakdown,

@@ -9,15 +9,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.rounds.evaluation_history import (
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     Evaluated,
     history_to_rows,
     is_evaluation_due,
     rows_to_history,
 )
 from dfl_unlearn.engine.rounds.round_recorder import PartialRecord
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 
 Array = Tensor | NDArray[np.generic]
 

@@ -21,7 +21,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import REPLICAS, check_limit
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.evaluation.audits.canaries import Canaries, retrain_with_canaries
 from dfl_unlearn.evaluation.audits.distinguishers import (
     NAMES,
@@ -41,22 +41,22 @@ from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     measured_std,
 )
 from dfl_unlearn.evaluation.audits.one_run import one_run_audit
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.dispatch_newton_fine_tune import (
+    build_audit_experiment,
+)
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditExperiment,
     AuditSetting,
     ZeroNoiseTree,
     in_float64,
 )
-from dfl_unlearn.evaluation.audits.references.replicas import (
+from dfl_unlearn.evaluation.audits.references.replica_runner import (
     Progress,
     audit_progress,
     map_replicas,
     progress_counter,
     replica_rng_trees,
     resolve_with_id,
-)
-from dfl_unlearn.evaluation.audits.references.select_reference import (
-    build_audit_experiment,
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
 from dfl_unlearn.rng import RngTree

@@ -16,7 +16,7 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
     TOLERANCE,
@@ -25,20 +25,20 @@ from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     largest_correlation,
     measured_std,
 )
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.dispatch_newton_fine_tune import (
+    build_audit_experiment,
+)
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditExperiment,
     ZeroNoiseTree,
 )
-from dfl_unlearn.evaluation.audits.references.replicas import (
+from dfl_unlearn.evaluation.audits.references.replica_runner import (
     Progress,
     audit_progress,
     audited_setting,
     map_replicas,
     no_progress,
     replica_rng_trees,
-)
-from dfl_unlearn.evaluation.audits.references.select_reference import (
-    build_audit_experiment,
 )
 from dfl_unlearn.evaluation.audits.result import AuditResult
 from dfl_unlearn.rng import RngTree

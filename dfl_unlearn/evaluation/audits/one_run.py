@@ -21,24 +21,24 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.canaries import Canaries, retrain_with_canaries
-from dfl_unlearn.evaluation.audits.references.fixed_points import retain_set_of
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.dispatch_newton_fine_tune import (
+    build_audit_experiment,
+)
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditExperiment,
     AuditSetting,
 )
 from dfl_unlearn.evaluation.audits.references.noisy_fine_tune import (
     NoisyFineTuneExperiment,
 )
-from dfl_unlearn.evaluation.audits.references.replicas import resolve_with_id
-from dfl_unlearn.evaluation.audits.references.select_reference import (
-    build_audit_experiment,
-)
+from dfl_unlearn.evaluation.audits.references.replica_runner import resolve_with_id
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import retain_set_of
 from dfl_unlearn.evaluation.audits.result import AuditResult
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import versions

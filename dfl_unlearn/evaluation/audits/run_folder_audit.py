@@ -1,7 +1,7 @@
 """Audits of the outcomes in a run folder."""
 
 from dfl_unlearn._core.progress import phase, showing_progress
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.audits.audit import (
     AuditResult,

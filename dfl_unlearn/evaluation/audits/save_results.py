@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.audits.result import AuditResult, AuditTest
 from dfl_unlearn.simulation.folder.run_folder import RunFolder

@@ -29,7 +29,7 @@ from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.registry import Registry
 
 if TYPE_CHECKING:
-    from dfl_unlearn.evaluation.view import EvaluationView
+    from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 
 Metric = Callable[["EvaluationView"], Tensor]
 SetName = Literal["test", "retain", "forget"]

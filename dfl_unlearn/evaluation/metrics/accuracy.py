@@ -11,8 +11,8 @@ from torch import Tensor
 from dfl_unlearn.engine.scoring.inference import predicted_classes
 from dfl_unlearn.engine.scoring.per_sample_scores import remembered_accuracy
 from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName, measures, metrics
-from dfl_unlearn.evaluation.view import EvaluationView
 
 
 @metrics.register("test-accuracy")

@@ -6,9 +6,9 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.scoring.inference import predicted_classes
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.nonmembers import subsample_evenly
-from dfl_unlearn.evaluation.view import EvaluationView
 
 
 @metrics.register("attack-success")

@@ -25,14 +25,18 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.attack_formulas import entropy, modified_entropy, softmax
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
+from dfl_unlearn.evaluation.mia_scores_and_divergences import (
+    entropy,
+    modified_entropy,
+    softmax,
+)
 from dfl_unlearn.evaluation.nonmembers import (
     MatchedSamples,
     matched_nonmembers,
     subsample_evenly,
 )
-from dfl_unlearn.evaluation.view import EvaluationView
 
 Key = Literal["confidence", "correctness", "entropy", "modified-entropy", "probability"]
 KEYS: tuple[Key, ...] = (

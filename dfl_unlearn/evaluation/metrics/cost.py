@@ -5,8 +5,8 @@ import math
 import torch
 from torch import Tensor
 
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.view import EvaluationView
 
 
 @metrics.register("cost-messages")

@@ -13,10 +13,10 @@ from collections import OrderedDict
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.tracing.exact_influence import best_influence
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 

@@ -3,9 +3,9 @@
 import torch
 from torch import Tensor
 
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.lira import attack_network
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.view import EvaluationView
 
 
 @metrics.register("lira")

@@ -3,9 +3,9 @@
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.rounds.evaluation_history import local_test_scores
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import local_test_scores
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.view import EvaluationView
 
 
 @metrics.register("own-test-accuracy")

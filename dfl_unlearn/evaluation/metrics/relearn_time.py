@@ -4,8 +4,8 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.view import EvaluationView
 
 MOST_BATCHES = 500
 """Maximum number of relearning steps; a result equal to it means "at least"."""

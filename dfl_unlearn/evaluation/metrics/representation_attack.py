@@ -25,10 +25,10 @@ from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.nonmembers import ROWS
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
-from dfl_unlearn.evaluation.view import EvaluationView
 
 HIDDEN = 64
 """Width of the attack's hidden layer."""

@@ -3,12 +3,13 @@
 The four are forget, retain and test accuracy (without entirely unlearned classes) and
 attack (a), ``mia-entropy``. The published gap averages over peers before it takes the
 absolute difference, so errors of opposite sign cancel; in the paired gap they do not.
-For several forget sets see ``evaluation.benchmark``.
+For several forget sets see ``evaluation.method_comparison``.
 """
 
 import torch
 from torch import Tensor
 
+from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.metrics.accuracy import (
     forget_accuracy,
@@ -16,7 +17,6 @@ from dfl_unlearn.evaluation.metrics.accuracy import (
     test_accuracy_kept,
 )
 from dfl_unlearn.evaluation.metrics.classifier_attacks import mia_entropy
-from dfl_unlearn.evaluation.view import EvaluationView
 
 _FOUR = (forget_accuracy, retain_accuracy, test_accuracy_kept, mia_entropy)
 

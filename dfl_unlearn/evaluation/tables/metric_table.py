@@ -22,7 +22,8 @@ from dfl_unlearn._core.key_value_format import (
     distinguishing_settings_by_group,
 )
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.evaluation.tables.columns import (
+from dfl_unlearn.evaluation.tables.before_after_summary import Summary, summarize_rows
+from dfl_unlearn.evaluation.tables.row_schema import (
     ATTACKS,
     COLUMNS,
     EXACT,
@@ -34,7 +35,6 @@ from dfl_unlearn.evaluation.tables.columns import (
     World,
     validate_row,
 )
-from dfl_unlearn.evaluation.tables.summary import Summary, summarize_rows
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -20,8 +20,8 @@ from dfl_unlearn.experiment import (
     resolved_requests,
 )
 from dfl_unlearn.experiment.compare_protocols import USUAL
-from dfl_unlearn.experiment.python_objects import OBJECT, holding, object_key
-from dfl_unlearn.experiment.sweeps.object_tables import ObjectTables
+from dfl_unlearn.experiment.in_memory_inputs import OBJECT, holding, object_key
+from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables
 from dfl_unlearn.experiment.sweeps.plan import Sweep
 from dfl_unlearn.experiment.sweeps.run import run_sweep
 from dfl_unlearn.reporting.results.benchmark_table import COLUMNS, BenchmarkTable

@@ -16,7 +16,7 @@ from dfl_unlearn.experiment import (
     read_experiment,
     to_config,
 )
-from dfl_unlearn.experiment.python_objects import holding
+from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.experiment.sweeps.axes import (
     MAX_CASES,
@@ -26,7 +26,10 @@ from dfl_unlearn.experiment.sweeps.axes import (
     sweep_points,
     to_json_value,
 )
-from dfl_unlearn.experiment.sweeps.object_tables import ObjectTables, register_entries
+from dfl_unlearn.experiment.sweeps.objects_to_config import (
+    ObjectTables,
+    register_entries,
+)
 from dfl_unlearn.reporting.results.sweep_view import shown
 from dfl_unlearn.unlearning.protocol_json import fill_omitted_fields
 

@@ -18,9 +18,9 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import FORMAT as STORED
 from dfl_unlearn.experiment import read_experiment, to_config
-from dfl_unlearn.experiment.python_objects import holding
+from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
-from dfl_unlearn.experiment.sweeps.case_inputs import Inputs
+from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.reporting.results.sweep_cases import PLAN_FORMAT, read_sweep_plan
 from dfl_unlearn.reporting.results.sweep_view import PLAN, shown

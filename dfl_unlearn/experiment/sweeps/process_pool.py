@@ -3,8 +3,8 @@
 Each worker is a single-threaded interpreter. On Linux it is forked from a fork server
 that has only imported what cases need (``imported``) and lives until the program ends;
 on other platforms, or without a directory for the server's socket, it is spawned. A
-worker receives a task (see ``shipping``) and replies with its progress and the
-result. If it dies, only its own case fails; if the main program dies, it exits.
+worker receives a task (see ``case_serialization``) and replies with its progress and
+the result. If it dies, only its own case fails; if the main program dies, it exits.
 Workers leave the terminal's process group, so Ctrl-C reaches only the main program,
 which then stops them.
 """
@@ -30,9 +30,9 @@ from dfl_unlearn._core import graceful_shutdown
 from dfl_unlearn._core.files.temp_folder import make_socket_folder, socket_path_fits
 from dfl_unlearn._core.progress import relay_progress
 from dfl_unlearn.errors import ResourceError
+from dfl_unlearn.experiment.sweeps.case_serialization import Receiver, Task
 from dfl_unlearn.experiment.sweeps.failure_log import Failure
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
-from dfl_unlearn.experiment.sweeps.shipping import Receiver, Task
 
 LOOK_S = 0.5
 """Polling interval in seconds while waiting for workers."""

@@ -20,12 +20,20 @@ from dfl_unlearn._core.files.deferred_flush import (
     quarantine_folder,
 )
 from dfl_unlearn._core.progress import showing_progress
-from dfl_unlearn.engine.machine_facts import check_matches_driver, describe_machine
+from dfl_unlearn.engine.platform_fingerprint import (
+    check_matches_driver,
+    describe_machine,
+)
 from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
 from dfl_unlearn.engine.ray.worker_pool import inner_error, is_worker_failure
 from dfl_unlearn.errors import DflUnlearnError, ResourceError
 from dfl_unlearn.experiment.build_components import input_loaders
-from dfl_unlearn.experiment.sweeps.case_files import Files, pack_case, unpack_case
+from dfl_unlearn.experiment.sweeps.case_file_transfer import (
+    Files,
+    pack_case,
+    unpack_case,
+)
+from dfl_unlearn.experiment.sweeps.case_serialization import Receiver, serialize_inputs
 from dfl_unlearn.experiment.sweeps.failure_log import describe_error
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
 from dfl_unlearn.experiment.sweeps.process_pool import (
@@ -34,7 +42,6 @@ from dfl_unlearn.experiment.sweeps.process_pool import (
     TaskOf,
     failed_result,
 )
-from dfl_unlearn.experiment.sweeps.shipping import Receiver, serialize_inputs
 from dfl_unlearn.reporting.results.sweep_view import CASES
 from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
 

@@ -10,22 +10,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dependencies import require_posix
 from dfl_unlearn._core.files.atomic_write import make_folder, writing
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.filesystem import open_file
+from dfl_unlearn._core.missing_dependency_errors import require_posix
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.engine.available_resources import default_worker_count
 from dfl_unlearn.engine.config import check_ray_address
 from dfl_unlearn.errors import DflUnlearnError, ResourceError
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
-from dfl_unlearn.experiment.python_objects import holding
-from dfl_unlearn.experiment.sweeps.case_inputs import (
+from dfl_unlearn.experiment.in_memory_inputs import holding
+from dfl_unlearn.experiment.sweeps.case_input_digests import (
     input_digests,
     inputs_of,
     set_aside_outdated_cases,
     with_first_initialization,
 )
+from dfl_unlearn.experiment.sweeps.case_serialization import Task, serialize_inputs
 from dfl_unlearn.experiment.sweeps.failure_log import (
     append_failure_to_log,
     describe_error,
@@ -46,9 +47,8 @@ from dfl_unlearn.experiment.sweeps.process_pool import (
 )
 from dfl_unlearn.experiment.sweeps.progress import SweepProgress
 from dfl_unlearn.experiment.sweeps.run_case import check_case_folder, run_case
-from dfl_unlearn.experiment.sweeps.shipping import Task, serialize_inputs
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import read_attempts
 from dfl_unlearn.reporting.results.sweep_metrics_reader import CaseRows
-from dfl_unlearn.reporting.results.sweep_protocol_labels import read_attempts
 from dfl_unlearn.reporting.results.sweep_view import (
     CASE,
     CASES,

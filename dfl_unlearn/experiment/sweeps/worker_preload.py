@@ -15,7 +15,7 @@ from dfl_unlearn.data.partition import partitions
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.failures.fault_models import fault_models
 from dfl_unlearn.evaluation.metrics import metrics
-from dfl_unlearn.experiment.sweeps import shipping  # noqa: F401
+from dfl_unlearn.experiment.sweeps import case_serialization  # noqa: F401
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.mixing import mixing_rules

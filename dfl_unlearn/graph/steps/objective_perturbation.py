@@ -17,7 +17,7 @@ from dfl_unlearn.accounting.certificate import (
 )
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
-from dfl_unlearn.accounting.noise.release import simulated_unit_noise
+from dfl_unlearn.accounting.noise.clip_and_add_noise import simulated_unit_noise
 from dfl_unlearn.errors import (
     MissingInputError,
     UnsupportedModelError,

@@ -17,7 +17,7 @@ from dfl_unlearn.accounting.certificate import (
     status_from_assumptions,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.errors import InvalidPrivacyParameterError, ResidualExceedsCapError
 from dfl_unlearn.graph.forget import GraphTask

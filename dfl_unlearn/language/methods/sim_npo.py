@@ -11,6 +11,9 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.language.models import sequence_log_likelihood
+from dfl_unlearn.language.training.forget_retain_objectives import (
+    forget_and_retain_objectives,
+)
 from dfl_unlearn.language.training.losses import sim_npo
 from dfl_unlearn.language.training.shared_loop import (
     RETAINS,
@@ -18,7 +21,6 @@ from dfl_unlearn.language.training.shared_loop import (
     TextSteps,
     follow,
 )
-from dfl_unlearn.language.training.two_objectives import forget_and_retain_objectives
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.forget_retain_loop import Objectives
 from dfl_unlearn.unlearning.single_model.interface import (

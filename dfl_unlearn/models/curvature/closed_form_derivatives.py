@@ -13,7 +13,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.models.sequential.parameter_layout import LinearLayer, LossName
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
+    LinearLayer,
+    LossName,
+)
 
 Floats = NDArray[np.float64]
 Chunks = Iterable[tuple[Tensor, Tensor, Tensor]]

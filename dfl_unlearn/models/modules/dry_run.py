@@ -21,10 +21,10 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 from dfl_unlearn.models.modules.embeddings import rejecting_non_integer_tokens
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
+from dfl_unlearn.models.modules.output_to_logits import Meaning, SingleOutput
 from dfl_unlearn.models.modules.pretraining_assumptions import (
     updated_buffers_assumption,
 )
-from dfl_unlearn.models.modules.single_output import Meaning, SingleOutput
 from dfl_unlearn.rng import RngTree
 
 if TYPE_CHECKING:

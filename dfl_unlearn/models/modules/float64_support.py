@@ -14,7 +14,7 @@ from torch.func import functional_call
 from dfl_unlearn.models.modules.explicit_generator_dropout import (
     training_mode_if_dropout,
 )
-from dfl_unlearn.models.modules.single_output import extract_logits
+from dfl_unlearn.models.modules.output_to_logits import extract_logits
 
 _PLAIN = (torch.float32, torch.float64)
 

@@ -14,7 +14,7 @@ from torch.func import functional_call, jvp
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from dfl_unlearn.models.modules.single_output import extract_logits
+from dfl_unlearn.models.modules.output_to_logits import extract_logits
 
 
 def layerwise_jvp(

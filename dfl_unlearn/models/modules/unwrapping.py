@@ -16,7 +16,7 @@ from torch.nn.utils import parametrize
 from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.weight_norm import WeightNorm
 
-from dfl_unlearn._core.module_copies import detached_attributes
+from dfl_unlearn._core.torch_deepcopy import detached_attributes
 
 _OPACUS_ATTRIBUTES = (
     "activations",

@@ -23,7 +23,7 @@ of a convex function, and only their bound remains.
 from math import sqrt
 
 from dfl_unlearn._core.assumption import Assumption, Source
-from dfl_unlearn.models.sequential.parameter_layout import LossName
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 
 def convex_constants(

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from torch import Tensor, nn
 
-from dfl_unlearn.models.sequential.parameter_layout import (
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     LinearStack,
     LossName,
     Segment,

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum, auto
 from math import prod
 
-from dfl_unlearn.models.sequential.parameter_layout import LossName
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 Pair = tuple[int, int]  # vertical, horizontal
 NONE = -1

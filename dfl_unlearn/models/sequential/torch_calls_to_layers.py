@@ -9,7 +9,7 @@ from math import prod
 from typing import Any
 
 from dfl_unlearn.models.sequential.layer_list import NONE, LayerKind, Operation, Pair
-from dfl_unlearn.models.sequential.parameter_layout import Segment
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import Segment
 
 
 class UnsupportedOperation(Exception):

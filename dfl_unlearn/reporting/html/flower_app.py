@@ -15,13 +15,13 @@ from dfl_unlearn.reporting.html.document import (
     escape_for_plotly,
 )
 from dfl_unlearn.reporting.html.plotly_traces import axis, curve, marker_trace
-from dfl_unlearn.reporting.html.runs import influence
+from dfl_unlearn.reporting.html.runs import influence_charts
 from dfl_unlearn.reporting.html.runs.influence_of_selected_peer import MEASURES
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     topology_influence_chart,
 )
 from dfl_unlearn.reporting.html.text_formatting import as_sentence
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
     evenly_spaced_indices,
     format_hops,
@@ -91,7 +91,7 @@ def _influence_section(view: AppView) -> Html:
     trace = view.influence()
     if not trace.norms.any():
         return Html()
-    shares = influence.influence_by_hop_chart(view, trace)
+    shares = influence_charts.influence_by_hop_chart(view, trace)
     return h.section(
         "Spread of influence",
         h.tag("p", as_sentence(str(trace.reach()))),
@@ -100,7 +100,7 @@ def _influence_section(view: AppView) -> Html:
         if view.measured
         else chart(shares),
         chart(topology_influence_chart(view, None)),
-        chart(influence.influence_heat_map(view, trace)),
+        chart(influence_charts.influence_heat_map(view, trace)),
     )
 
 

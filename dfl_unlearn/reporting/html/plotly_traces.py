@@ -4,12 +4,16 @@ from collections.abc import Sequence
 from typing import Any
 
 from dfl_unlearn.reporting.html.document import escape_for_plotly, round_for_json
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    Integers,
+    PeerRange,
+    Series,
+)
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     RETRAINED,
     MethodStyle,
     fill_opacity,
 )
-from dfl_unlearn.reporting.results.figure_data.series import Integers, PeerRange, Series
 
 Trace = dict[str, Any]
 

@@ -20,16 +20,16 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     method_colour,
     status_marker,
 )
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    evenly_spaced_indices,
+    format_seeds,
+    label_with_guarantee,
+)
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
     METRICS,
     RecoveryLine,
     RecoveryPanel,
     panels_in_rows,
-)
-from dfl_unlearn.reporting.results.figure_data.series import (
-    evenly_spaced_indices,
-    format_seeds,
-    label_with_guarantee,
 )
 
 _MOST_SETTINGS = 18

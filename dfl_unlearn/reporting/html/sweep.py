@@ -43,8 +43,8 @@ from dfl_unlearn.reporting.html.sweeps.tables import (
 )
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.benchmark_trials import NOT_APPLICABLE
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
     axis_value_text,

@@ -7,7 +7,7 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import SEES, Certificate
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
 

@@ -101,13 +101,13 @@ def plot(
         >>> plot(run, "accuracy", size="column").save("accuracy.pdf").name
         'accuracy.pdf'
     """
-    from dfl_unlearn.reporting.plots.paper import borrowed_axes
+    from dfl_unlearn.reporting.plots.paper import user_axes_adapter
     from dfl_unlearn.reporting.plots.paper.figure import filled
     from dfl_unlearn.reporting.plots.paper.size_and_font import FigureSpec
     from dfl_unlearn.reporting.plots.resolve_arguments import resolve_drawing_function
 
     sheet = FigureSpec.of(size, font=font, font_size=font_size, title=title)
-    given = None if ax is None else borrowed_axes.as_axes_list(ax)
+    given = None if ax is None else user_axes_adapter.as_axes_list(ax)
     for key, value in {"size": size, "font": font, "font_size": font_size}.items():
         if given and value is not None:
             raise InvalidArgumentError(
@@ -124,7 +124,7 @@ def plot(
         options=options,
     )
     if given:
-        return borrowed_axes.filled_axes(fill, given, title)
+        return user_axes_adapter.filled_axes(fill, given, title)
     return filled(fill, sheet)
 
 

@@ -1,6 +1,6 @@
 """Gap to retraining against relative cost, for several methods and forget sets.
 
-This is not a registered plot: it draws an ``evaluation.benchmark``, not a run.
+This is not a registered plot: it draws an ``evaluation.method_comparison``, not a run.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.benchmark import CONTROLS, Comparison, Row
+from dfl_unlearn.evaluation.method_comparison import CONTROLS, Comparison, Row
 from dfl_unlearn.reporting.plots._style import (
     GREY,
     INK,

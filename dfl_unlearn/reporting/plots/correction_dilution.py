@@ -28,7 +28,7 @@ from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
     forget_losses_during_gossip,
     remaining_correction_fractions,
 )
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     evenly_spaced_indices,
     series_rows,
 )

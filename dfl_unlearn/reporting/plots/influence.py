@@ -38,6 +38,7 @@ from dfl_unlearn.reporting.plots.topology import (
     log_influence_colour_scale,
     set_influence_ticks,
 )
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Series, series_rows
 from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
     arrival_rounds,
@@ -47,7 +48,6 @@ from dfl_unlearn.reporting.results.figure_data.influence import (
     log_spaced_trace_rows,
     mean_influence_by_hop,
 )
-from dfl_unlearn.reporting.results.figure_data.series import Series, series_rows
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 from dfl_unlearn.tracing.reach_time_summary import MEASURED

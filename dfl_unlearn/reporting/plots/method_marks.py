@@ -11,11 +11,11 @@ from matplotlib.path import Path
 from numpy.typing import NDArray
 
 from dfl_unlearn.reporting.plots._style import GREY
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     fill_opacity,
 )
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
 
 NO_GUARANTEE = (0, (3, 1.5))
 """Dashes of a line through results without a guarantee."""

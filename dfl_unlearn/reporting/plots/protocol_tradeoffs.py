@@ -26,11 +26,11 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrapped_row_labels,
 )
 from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.retraining_gap import (
     RetrainingGaps,
     retraining_gaps,
 )
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
 _HEIGHT = 0.58

@@ -25,16 +25,16 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     scale_length_to_font,
 )
 from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    format_seeds,
+    label_with_guarantee,
+)
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import (
     METRICS,
     RecoveryPanel,
     panels_in_rows,
     recovery_of_outcomes,
     recovery_rows,
-)
-from dfl_unlearn.reporting.results.figure_data.series import (
-    format_seeds,
-    label_with_guarantee,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 

@@ -9,7 +9,7 @@ from typing import Any
 from matplotlib.figure import Figure
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.training import draw_accuracy_vs_bytes

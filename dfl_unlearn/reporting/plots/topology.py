@@ -14,7 +14,6 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import has_names
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots._style import GREY, INFLUENCE, peer_label, percent
-from dfl_unlearn.reporting.plots.paper.borrowed_axes import BorrowedAxes
 from dfl_unlearn.reporting.plots.paper.draw_topology import (
     draw_topology_with_influence,
     node_positions,
@@ -33,6 +32,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     text_height,
     wrap_to_width,
 )
+from dfl_unlearn.reporting.plots.paper.user_axes_adapter import BorrowedAxes
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,

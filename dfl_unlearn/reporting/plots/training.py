@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from dfl_unlearn._core.stats import format_bytes
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.reporting.plots._style import (
     CURVES,
     GREY,
@@ -35,14 +35,14 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrapped_row_labels,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     CLAIM_WORDS,
     PeerRange,
     Series,
     series_rows,
     suits_log_axis,
 )
+from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.figure_data.training import (
     ConsensusCurve,
     ScoreCurves,

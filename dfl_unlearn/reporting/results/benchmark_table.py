@@ -16,15 +16,15 @@ from dfl_unlearn._core.stats import format_bytes, format_count, round_up
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, World
-from dfl_unlearn.reporting.results.benchmark_formats import TextTable
 from dfl_unlearn.reporting.results.benchmark_trials import (
     Trial,
     is_request_axis,
     read_trials,
 )
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import axis_display_names
-from dfl_unlearn.reporting.results.forgetting_note import forgetting_note
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+    axis_display_names,
+)
 from dfl_unlearn.reporting.results.protocol_comparison import (
     COSTS,
     PREPARATION,
@@ -34,9 +34,11 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
 )
 from dfl_unlearn.reporting.results.seed_summaries import LARGEST
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
-from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 from dfl_unlearn.reporting.results.sweep_table_export import frame_to_csv
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.reporting.results.text_table_formats import TextTable
+from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 

@@ -15,7 +15,7 @@ from dfl_unlearn.reporting.results.setting_labels import (
     format_settings,
 )
 from dfl_unlearn.reporting.results.sweep_cases import Case, shown
-from dfl_unlearn.reporting.results.sweep_protocol_labels import Attempt
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.contracts import label_of

@@ -26,7 +26,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
 )
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
-from dfl_unlearn.reporting.results.figure_data.series import Floats
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import open_or_create_run_folder
 from dfl_unlearn.simulation.folder.topology_and_history import (

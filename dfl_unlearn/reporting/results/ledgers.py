@@ -13,7 +13,7 @@ from dfl_unlearn.accounting.ledger.entries import (
     observer_peers,
 )
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.engine.messages.training_exposure import training_messages_by_owner
+from dfl_unlearn.engine.messages.pre_request_exposure import training_messages_by_owner
 from dfl_unlearn.errors import CorruptStateError, DflUnlearnError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (

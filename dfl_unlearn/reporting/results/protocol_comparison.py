@@ -13,19 +13,21 @@ import numpy as np
 from dfl_unlearn._core.stats import format_bytes, round_up
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest, describe_request
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.convergence_warnings import (
     convergence_warning,
     is_score_clearly_better,
 )
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     CLAIM_WORDS,
     certificate_status,
 )
-from dfl_unlearn.reporting.results.forgetting_note import outcome_forgetting_note
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.weak_forgetting_warning import (
+    outcome_forgetting_note,
+)
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.cost import Cost
 

@@ -11,10 +11,10 @@ from dfl_unlearn._core.settings_serialization import settings_to_dicts
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest, describe_request
 from dfl_unlearn.engine.config import trainers
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
-from dfl_unlearn.evaluation.view import evaluate_outcomes
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
-from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 
 if TYPE_CHECKING:
     import pandas as pd

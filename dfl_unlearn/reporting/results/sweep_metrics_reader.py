@@ -24,7 +24,7 @@ from dfl_unlearn.evaluation.tables.metric_table import (
     WORLDS,
 )
 from dfl_unlearn.reporting.results.sweep_cases import Case
-from dfl_unlearn.reporting.results.sweep_protocol_labels import (
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     Attempt,
     protocol_names_by_row,
     row_names_differ,

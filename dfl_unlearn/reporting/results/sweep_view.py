@@ -35,8 +35,11 @@ from dfl_unlearn.reporting.results.sweep_cases import (
     topology_family,
 )
 from dfl_unlearn.reporting.results.sweep_join import joined_cases, number_repeated_names
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
+    Attempt,
+    read_attempts,
+)
 from dfl_unlearn.reporting.results.sweep_metrics_reader import NAME, CaseRows, read_rows
-from dfl_unlearn.reporting.results.sweep_protocol_labels import Attempt, read_attempts
 from dfl_unlearn.reporting.results.sweep_table_export import write_tables
 
 if TYPE_CHECKING:

@@ -38,7 +38,7 @@ from dfl_unlearn._core.files.atomic_write import (
 from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.engine.failures.round_faults import FaultCounter
+from dfl_unlearn.engine.failures.faults_per_shard import FaultCounter
 from dfl_unlearn.engine.training.resumable_state import Array, TrainingSnapshot
 from dfl_unlearn.errors import (
     ConfigMismatchError,

@@ -27,8 +27,8 @@ from dfl_unlearn.engine.personal_state import (
     personal_digest,
     tensors_digest,
 )
-from dfl_unlearn.engine.run import state_digest
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import (
     CorruptStateError,
     InputFileError,
@@ -36,11 +36,11 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
     StoreWriteError,
 )
+from dfl_unlearn.simulation.folder.config_and_request_json import config_from_dict
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import sketch
 from dfl_unlearn.simulation.folder.format_version import JOINS, NEXT, write_manifest
 from dfl_unlearn.simulation.folder.joined_peers import overwrite_forgotten_samples
-from dfl_unlearn.simulation.folder.platforms import sketch
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.serialization import config_from_dict
 
 _log = logging.getLogger(__name__)
 

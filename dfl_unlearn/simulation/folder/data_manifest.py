@@ -27,12 +27,17 @@ from dfl_unlearn.data.extractors.with_features import replace_with_features
 from dfl_unlearn.data.fitted_transform import FittedTransform
 from dfl_unlearn.data.float_labels import distinct_integer_targets, to_classification
 from dfl_unlearn.data.joined_peers import FIRST, first_peers
-from dfl_unlearn.data.peers import PeerData, count_matching_peer_names
+from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
 from dfl_unlearn.data.poisoning import BackdoorSettings
-from dfl_unlearn.data.table_dependence import restandardized
+from dfl_unlearn.data.preprocessing_assumptions import restandardized
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import DflUnlearnError, MissingInputError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    replays_bitwise,
+    report_tolerance,
+    stored_platforms,
+)
 from dfl_unlearn.simulation.folder.feature_verification import (
     read_transform,
     same_features_up_to_rounding,
@@ -40,11 +45,6 @@ from dfl_unlearn.simulation.folder.feature_verification import (
     transform_tensors,
 )
 from dfl_unlearn.simulation.folder.format_version import RETAINED, STATISTICS
-from dfl_unlearn.simulation.folder.platforms import (
-    replays_bitwise,
-    report_tolerance,
-    stored_platforms,
-)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 

@@ -20,24 +20,24 @@ from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.fitted_transform import inputs_digest
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.personal_state import tensors_digest
-from dfl_unlearn.engine.rounds.evaluation_history import recorded_numerics
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import recorded_numerics
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import TrainingPlan, train
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.folder.commit_request import FINAL
-from dfl_unlearn.simulation.folder.platforms import (
+from dfl_unlearn.simulation.folder.config_and_request_json import (
+    config_from_dict,
+    request_from_dict,
+)
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     TOLERANCE,
     loss_distance,
     relative_distance,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.serialization import (
-    config_from_dict,
-    request_from_dict,
-)
 from dfl_unlearn.simulation.folder.topology_and_history import (
     read_round_metrics,
     read_topology,

@@ -7,8 +7,8 @@ ignored; without them an entry keeps its older meaning. See ``docs/run-folder.md
 from collections.abc import Mapping
 from typing import Any
 
-from dfl_unlearn.engine.run import IMPORTED
-from dfl_unlearn.engine.scoring.curve_samples import CURVE
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
+from dfl_unlearn.engine.trained_run import IMPORTED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 FORMAT = 3

@@ -17,7 +17,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.joined_peers import first_peers, with_peer_samples
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.joins import Join
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import StoreCorruptError

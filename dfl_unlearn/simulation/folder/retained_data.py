@@ -18,8 +18,8 @@ from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.data.joined_peers import FIRST
-from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.source_layout import (
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.source_row_positions import (
     Encoding,
     Mask,
     SourceLayout,
@@ -29,6 +29,12 @@ from dfl_unlearn.data.source_layout import (
 )
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import DataError, DflUnlearnError
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    TOLERANCE,
+    relative_distance,
+    report_tolerance,
+    sketch,
+)
 from dfl_unlearn.simulation.folder.data_manifest import (
     computed_only_here,
     data_mismatch_remedy,
@@ -46,12 +52,6 @@ from dfl_unlearn.simulation.folder.feature_verification import (
     transform_tensors,
 )
 from dfl_unlearn.simulation.folder.format_version import ERASED, RETAINED
-from dfl_unlearn.simulation.folder.platforms import (
-    TOLERANCE,
-    relative_distance,
-    report_tolerance,
-    sketch,
-)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 LAYOUT = "data-layout.safetensors"

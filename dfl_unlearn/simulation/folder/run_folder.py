@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dependencies import require_posix
 from dfl_unlearn._core.files.atomic_write import (
     cause,
     from_json,
@@ -44,6 +43,7 @@ from dfl_unlearn._core.files.safetensors_io import (
     from_safetensors,
     to_safetensors,
 )
+from dfl_unlearn._core.missing_dependency_errors import require_posix
 from dfl_unlearn.errors import (
     ConfigError,
     InputFileError,
@@ -52,7 +52,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
     UnsafeFormatError,
 )
-from dfl_unlearn.simulation.folder.log import LOG, attach_log_file
+from dfl_unlearn.simulation.folder.event_log import LOG, attach_log_file
 
 _RESULTS = "results.jsonl"
 _DONE = "done.json"

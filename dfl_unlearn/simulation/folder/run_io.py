@@ -26,9 +26,9 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.joined_peers import DESCRIBED, first_peers
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.failures.round_faults import MEAN_MOVED
+from dfl_unlearn.engine.failures.faults_per_shard import MEAN_MOVED
 from dfl_unlearn.engine.personal_state import (
     Personal,
     flatten_personal_state,
@@ -37,10 +37,10 @@ from dfl_unlearn.engine.personal_state import (
 )
 from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.rounds.evaluation_history import versions
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import versions
 from dfl_unlearn.engine.rounds.global_objective import training_residual
-from dfl_unlearn.engine.run import CarriedOut, TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import CarriedOut, TrainedRun, state_digest
 from dfl_unlearn.errors import (
     DataMismatchError,
     DflUnlearnError,
@@ -55,6 +55,17 @@ from dfl_unlearn.simulation.folder.commit_request import (
     LEDGER,
     PERSONAL,
     recover_commit,
+)
+from dfl_unlearn.simulation.folder.config_and_request_json import (
+    config_from_dict,
+    config_to_dict,
+    request_from_dict,
+    request_to_dict,
+)
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    PLATFORMS,
+    stored_platforms,
+    with_this_platform,
 )
 from dfl_unlearn.simulation.folder.data_manifest import (
     data_entry,
@@ -84,22 +95,11 @@ from dfl_unlearn.simulation.folder.model_manifest import (
     read_model,
     write_initial_params,
 )
-from dfl_unlearn.simulation.folder.platforms import (
-    PLATFORMS,
-    stored_platforms,
-    with_this_platform,
-)
 from dfl_unlearn.simulation.folder.retained_data import (
     read_retained_data,
     store_retained_entry,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.serialization import (
-    config_from_dict,
-    config_to_dict,
-    request_from_dict,
-    request_to_dict,
-)
 from dfl_unlearn.simulation.folder.topology_and_history import (
     append_round_metrics,
     read_round_metrics,

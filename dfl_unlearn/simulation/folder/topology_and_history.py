@@ -21,7 +21,7 @@ from dfl_unlearn.engine.record.training_record import (
     Dynamics,
     TrainingRecord,
 )
-from dfl_unlearn.engine.rounds.evaluation_history import (
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     History,
     history_to_rows,
     is_evaluation_due,
@@ -29,9 +29,9 @@ from dfl_unlearn.engine.rounds.evaluation_history import (
 )
 from dfl_unlearn.engine.training.resumable_state import widened
 from dfl_unlearn.errors import StoreCorruptError
+from dfl_unlearn.simulation.folder.config_and_request_json import request_from_dict
 from dfl_unlearn.simulation.folder.format_version import JOINS
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.serialization import request_from_dict
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.peer_departure import without_peer
 
@@ -58,7 +58,7 @@ def topology_entry(topology: Topology) -> dict[str, Any]:
 
 def write_topology(folder: RunFolder, topology: Topology) -> None:
     """Write the graph as GraphML, for inspection, and the mixing matrix as CSR."""
-    from dfl_unlearn.topology.files import save_graph
+    from dfl_unlearn.topology.load_and_save import save_graph
 
     with together():
         save_graph(topology, folder.path("topology.graphml"), strict=False)

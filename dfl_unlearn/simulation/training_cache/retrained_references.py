@@ -18,16 +18,16 @@ import torch
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.evaluation_history import (
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     history_to_rows,
     rows_to_history,
 )
-from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.curve_samples import CURVE
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.protocol_timer import (
     add_cached_work_seconds,
     read_work_clock,

@@ -11,12 +11,12 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import BLAS_FIELDS
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.rounds.evaluation_history import run_digest
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import run_digest
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import TrainingPlan
 from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import DflUnlearnError

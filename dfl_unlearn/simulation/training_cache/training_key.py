@@ -17,13 +17,13 @@ from typing import Any
 import numpy as np
 import torch
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
-from dfl_unlearn.engine.machine_facts import package_source_digest
 from dfl_unlearn.engine.personal_state import tensors_digest
-from dfl_unlearn.engine.rounds.evaluation_history import describe_numerics
+from dfl_unlearn.engine.platform_fingerprint import package_source_digest
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import describe_numerics
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.linearized_model import OWN

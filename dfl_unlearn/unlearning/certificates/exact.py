@@ -10,7 +10,7 @@ from dfl_unlearn.accounting.certificate import (
     certify,
 )
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 
 certify_without_noise = partial(

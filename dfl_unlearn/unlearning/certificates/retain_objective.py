@@ -1,9 +1,9 @@
 """The global objective on the retain set and its exact minimizer."""
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.global_objective import network_objective as objective_of
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.newton import NewtonPath, newton_minimize
 from dfl_unlearn.models.curvature.objective_and_operators import Objective

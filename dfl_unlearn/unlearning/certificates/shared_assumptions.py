@@ -8,12 +8,12 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.ledger.entries import EVERYONE, Scope
 from dfl_unlearn.accounting.mechanisms import Mechanism
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.training_exposure import training_messages_by_owner
+from dfl_unlearn.engine.messages.pre_request_exposure import training_messages_by_owner
 from dfl_unlearn.engine.messages.transport import (
     Dissemination,
     multiples_after_broadcast,
 )
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.models.flat import FlatModel

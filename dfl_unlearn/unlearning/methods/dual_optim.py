@@ -25,7 +25,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, RowKind
 from dfl_unlearn.errors import InvalidHyperparameterError, UnknownNameError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.dual_optimizer import (
+from dfl_unlearn.unlearning.methods.dual_optim_optimizers import (
     DecoupledAdam,
     DualOptimizer,
     StateType,

@@ -18,8 +18,8 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     NumericalError,
@@ -35,11 +35,11 @@ from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
 )
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.protocols.newton.variant import FLOAT_BYTES
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import FLOAT_BYTES
 from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.protocols.rr_du.token import Token
+from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 
 

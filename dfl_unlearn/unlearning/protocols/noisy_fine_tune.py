@@ -26,10 +26,13 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.noise.release import GaussianRelease, project_ball_
+from dfl_unlearn.accounting.noise.clip_and_add_noise import (
+    GaussianRelease,
+    project_ball_,
+)
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,

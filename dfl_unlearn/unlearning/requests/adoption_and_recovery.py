@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
@@ -20,8 +20,8 @@ from dfl_unlearn.engine.failures.excluded_peers import FaultsWithExcludedPeers
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.engine.training.privacy_spending import (
     rng_after_request,

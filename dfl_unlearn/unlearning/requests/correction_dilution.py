@@ -19,12 +19,12 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel

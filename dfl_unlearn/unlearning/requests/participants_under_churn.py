@@ -22,7 +22,7 @@ from dfl_unlearn.engine.messages.faulty_transport import (
 )
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.global_objective import training_residual
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     RefusedError,
     UnknownPeerError,

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.scheduler import EventPlanner, SentMessage
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
@@ -21,8 +21,8 @@ from dfl_unlearn.engine.rounds.least_squares_backend import (
     is_closed_form,
     log_closed_form_round,
 )
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.engine.trainers.interface import message_bytes, samples_clients
 from dfl_unlearn.simulation.simulator import samples_per_round

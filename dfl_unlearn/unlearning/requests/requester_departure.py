@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from dfl_unlearn._core import peer_names
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
 

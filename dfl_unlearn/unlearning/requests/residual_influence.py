@@ -8,7 +8,7 @@ from dfl_unlearn.accounting.certificate import downgrade_to_pending
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     MissingRecordError,
     ReplayDivergedError,

@@ -9,7 +9,7 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.local_history import peer_training_history
 from dfl_unlearn.unlearning.single_model.interface import Budget, LocalTask

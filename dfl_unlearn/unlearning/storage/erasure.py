@@ -29,7 +29,7 @@ from dfl_unlearn.engine.personal_state import (
     personal_digest,
 )
 from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
-from dfl_unlearn.engine.run import CONTINUED, IMPORTED, TrainedRun
+from dfl_unlearn.engine.trained_run import CONTINUED, IMPORTED, TrainedRun
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.folder.commit_request import (
@@ -54,7 +54,7 @@ from dfl_unlearn.simulation.folder.retained_data import (
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest, read_run
-from dfl_unlearn.unlearning.protocols.newton.variant import UNNOISED
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import UNNOISED
 
 RECEIPT = "erasure-receipt.txt"
 

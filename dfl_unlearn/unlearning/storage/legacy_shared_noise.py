@@ -12,7 +12,7 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import LEDGER
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.storage.attempts import ATTEMPT
+from dfl_unlearn.unlearning.storage.attempt_folders import ATTEMPT
 
 
 def downgrade_if_noise_shared(outcome: Outcome, folder: RunFolder, at: str) -> Outcome:

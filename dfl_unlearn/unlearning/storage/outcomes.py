@@ -17,20 +17,20 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import personal_digest
-from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.errors import MissingInputError, RefusedError, StoreCorruptError
 from dfl_unlearn.simulation.folder.commit_request import (
     finish_commit,
     record_commit_intent,
 )
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    stored_platforms,
+    with_this_platform,
+)
 from dfl_unlearn.simulation.folder.joined_peers import (
     initial_peers_data,
     retained_joins,
-)
-from dfl_unlearn.simulation.folder.platforms import (
-    stored_platforms,
-    with_this_platform,
 )
 from dfl_unlearn.simulation.folder.retained_data import retained_entry
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -48,7 +48,7 @@ from dfl_unlearn.unlearning.contracts import Cost, Outcome, OutcomeStatus
 from dfl_unlearn.unlearning.protocol_json import protocol_of
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_from_json
-from dfl_unlearn.unlearning.storage.attempts import (
+from dfl_unlearn.unlearning.storage.attempt_folders import (
     ATTEMPT,
     OUTCOME_FORMAT,
     OutcomeFolder,

@@ -9,7 +9,7 @@ from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn.accounting.ledger.entries import LedgerEntry
 from dfl_unlearn.accounting.ledger.release_log import fingerprint
 from dfl_unlearn.errors import ReplayDivergedError, StoreCorruptError
-from dfl_unlearn.simulation.folder.platforms import (
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     TOLERANCE,
     relative_distance,
     report_tolerance,

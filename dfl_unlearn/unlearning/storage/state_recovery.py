@@ -3,7 +3,8 @@
 Training is repeated from a pre-request checkpoint, or from the first round, up to each
 request. The request is then replayed with its original keys, and every intermediate
 state must match its stored digest. No budget is spent and nothing is sent again: the
-same noise produces the same bytes. On another platform, see ``storage.replay``.
+same noise produces the same bytes. On another platform, see
+``replay_committed_requests``.
 """
 
 import logging
@@ -13,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core.files.atomic_write import sync_folder
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.personal_state import flatten_personal_state, personal_digest
-from dfl_unlearn.engine.rounds.evaluation_history import history_to_rows
-from dfl_unlearn.engine.run import TrainedRun, state_digest
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import history_to_rows
+from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.engine.training.loop import train
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
@@ -33,10 +34,13 @@ from dfl_unlearn.simulation.folder.checkpoint import (
     write_checkpoint,
 )
 from dfl_unlearn.simulation.folder.commit_request import PERSONAL, SKETCH
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    TOLERANCE,
+    loss_distance,
+)
 from dfl_unlearn.simulation.folder.feature_verification import data_before_requests
 from dfl_unlearn.simulation.folder.format_version import JOINS, write_manifest
 from dfl_unlearn.simulation.folder.joined_peers import initial_peers_data, read_joins
-from dfl_unlearn.simulation.folder.platforms import TOLERANCE, loss_distance
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_ledger, request_from_dict
 from dfl_unlearn.simulation.folder.topology_and_history import (
@@ -45,7 +49,7 @@ from dfl_unlearn.simulation.folder.topology_and_history import (
 )
 from dfl_unlearn.simulation.resuming import UnfinishedRun, open_for_resuming
 from dfl_unlearn.simulation.simulator import resume
-from dfl_unlearn.unlearning.storage.replay import (
+from dfl_unlearn.unlearning.storage.replay_committed_requests import (
     check_not_erased,
     check_samples_kept,
     replay_request,

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from oracles.networks import metropolis
 
-from dfl_unlearn.accounting.bounds.gossip_observers import (
+from dfl_unlearn.accounting.bounds.dp_gossip_single_observer import (
     linear_view_gdp_mu,
     observable_dp_rounds,
 )

@@ -5,9 +5,9 @@ import pytest
 from oracles.gossip_views import true_mu_squared
 from scipy.sparse import csr_array
 
-from dfl_unlearn.accounting.bounds.gossip_observers import linear_view_gdp_mu
+from dfl_unlearn.accounting.bounds.dp_gossip_single_observer import linear_view_gdp_mu
 from dfl_unlearn.accounting.bounds.langevin import last_iterate_sensitivity
-from dfl_unlearn.accounting.bounds.pairwise import NoisyGossip
+from dfl_unlearn.accounting.bounds.pairwise_gossip_privacy import NoisyGossip
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 
 EYE = np.eye(16)

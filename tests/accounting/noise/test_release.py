@@ -14,8 +14,8 @@ from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     SampledGaussianMechanism,
 )
-from dfl_unlearn.accounting.noise import release as release_module
-from dfl_unlearn.accounting.noise.release import (
+from dfl_unlearn.accounting.noise import clip_and_add_noise as release_module
+from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     clip_rows,
     project_ball_,

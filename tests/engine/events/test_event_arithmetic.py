@@ -9,7 +9,7 @@ from dfl_unlearn import (
     ForgetRequest,
 )
 from dfl_unlearn.engine.events.local_steps import TurnExecutor
-from dfl_unlearn.engine.events.round_schedule import LocalTurn
+from dfl_unlearn.engine.events.round_operations import LocalTurn
 from dfl_unlearn.engine.failures.plan import (
     Delay,
     MessageLoss,

@@ -26,7 +26,7 @@ from dfl_unlearn.accounting.certificate import EMPTY_POSITIONS
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.kernels.augmentation import Augmentation
 from dfl_unlearn.engine.rounds.local_training import LocalData, batch_plan
-from dfl_unlearn.engine.run import state_digest
+from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingDataError,

@@ -8,7 +8,7 @@ import torch
 from networks import blobs, needs_a_compiler
 from torch import nn
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels import compiled, compiler
 from dfl_unlearn.engine.kernels.batch_sampling import Batch

@@ -11,7 +11,7 @@ from small_models import MODELS, SIZES, features, shapes
 from torch import nn
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ClippedGradient
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
@@ -29,7 +29,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 SETTINGS = {
     "one-batch": {"batch_size": 3},

@@ -22,7 +22,7 @@ from dfl_unlearn.engine.ray.runtime import (
     ray_sockets,
 )
 from dfl_unlearn.engine.ray.worker import StateKey, Worker
-from dfl_unlearn.engine.rounds import evaluation_history
+from dfl_unlearn.engine.rounds import evaluation_and_run_digest
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
@@ -35,7 +35,7 @@ from dfl_unlearn.errors import (
     StaleStateError,
 )
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.schedules import TopologySequence
 
 DATA = blobs([int(s) for s in np.random.default_rng(1).integers(5, 70, 64)])
@@ -95,13 +95,15 @@ def test_one_digest_for_inline_and_any_number_of_workers(session, model, kernel)
 def test_one_bit_of_one_parameter_changes_the_digest():
     run = simulate(TOPOLOGY, DATA, "logistic", MOMENTUM)
     arithmetic = run.info["arithmetic"]
-    assert run.digest == evaluation_history.run_digest(
+    assert run.digest == evaluation_and_run_digest.run_digest(
         run.state.params, run.history, arithmetic
     )
     flipped = run.state.params.clone()
     flipped.view(torch.int32)[17, 3] ^= 1
     assert float((flipped - run.state.params).abs().max()) < 1e-6
-    assert run.digest != evaluation_history.run_digest(flipped, run.history, arithmetic)
+    assert run.digest != evaluation_and_run_digest.run_digest(
+        flipped, run.history, arithmetic
+    )
 
 
 @pytest.mark.ray

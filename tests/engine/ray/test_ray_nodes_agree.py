@@ -5,7 +5,10 @@ import sys
 import pytest
 
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.machine_facts import check_matches_driver, describe_machine
+from dfl_unlearn.engine.platform_fingerprint import (
+    check_matches_driver,
+    describe_machine,
+)
 from dfl_unlearn.engine.ray import user_modules
 from dfl_unlearn.engine.ray.auto_backend import Auto
 from dfl_unlearn.errors import ResourceError

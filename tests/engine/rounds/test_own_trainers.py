@@ -10,6 +10,7 @@ from ray_jobs import JOB, RING, ROUGH, ROWS, After, clean, hooked
 from stand_in_device import StandIn
 
 from dfl_unlearn import ExecutionConfig, LocalSteps, resume, simulate
+from dfl_unlearn.engine.failures.faults_per_shard import TrainingFaults
 from dfl_unlearn.engine.failures.plan import (
     FaultPlan,
     LabelFlip,
@@ -19,7 +20,6 @@ from dfl_unlearn.engine.failures.plan import (
     Straggler,
 )
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
-from dfl_unlearn.engine.failures.round_faults import TrainingFaults
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
 from dfl_unlearn.engine.trainers.d_sgd import DSgd

@@ -14,7 +14,7 @@ from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state, simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 
 SIZES = [int(s) for s in np.random.default_rng(0).integers(3, 40, 26)]
 DATA = blobs(SIZES)

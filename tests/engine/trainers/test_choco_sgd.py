@@ -35,7 +35,7 @@ from dfl_unlearn.engine.failures.plan import (
 )
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
-from dfl_unlearn.engine.trainers.compression import Qsgd, RandomK, Sign, TopK
+from dfl_unlearn.engine.trainers.compression_operators import Qsgd, RandomK, Sign, TopK
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree

@@ -15,7 +15,7 @@ from torch import nn
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.interface import PrivateSteps
@@ -35,7 +35,7 @@ from dfl_unlearn.simulation.simulator import (
     samples_per_round,
     simulate,
 )
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.tracing.exact_influence import track_influence
 from dfl_unlearn.tracing.influence_trace import influence_trace
 from dfl_unlearn.unlearning.apply import unlearn

@@ -17,11 +17,11 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.engine.rounds import evaluation_history, global_objective
-from dfl_unlearn.engine.rounds.evaluation_history import peer_scores
-from dfl_unlearn.engine.run import describe_curve_test_samples
+from dfl_unlearn.engine.rounds import evaluation_and_run_digest, global_objective
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
 from dfl_unlearn.engine.scoring import sampled_estimate
-from dfl_unlearn.engine.scoring.curve_samples import CURVE, curve_subset_size
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE, curve_subset_size
+from dfl_unlearn.engine.trained_run import describe_curve_test_samples
 from dfl_unlearn.engine.training import loop
 from dfl_unlearn.engine.training.convergence_warnings import convergence_warning
 from tests.engine.test_inference import blobs
@@ -46,7 +46,9 @@ def evaluated(monkeypatch):
 
     def counted(setup, state, **options):
         rounds.append(state.round)
-        return evaluation_history.scores_and_consensus_distance(setup, state, **options)
+        return evaluation_and_run_digest.scores_and_consensus_distance(
+            setup, state, **options
+        )
 
     monkeypatch.setattr(loop, "scores_and_consensus_distance", counted)
     return rounds

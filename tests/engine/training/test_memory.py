@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from dfl_unlearn.cli import app
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
@@ -30,7 +30,7 @@ from dfl_unlearn.engine.training.memory_estimate import (
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import retrain, simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
 from dfl_unlearn.unlearning.apply import unlearn
 

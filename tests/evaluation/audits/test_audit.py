@@ -9,9 +9,9 @@ import torch
 from networks import full_batch, l6_data, logistic4
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -32,7 +32,7 @@ from dfl_unlearn.evaluation.audits.distinguishers import (
     count_distinguisher_errors,
 )
 from dfl_unlearn.evaluation.audits.epsilon_bounds import epsilon_lower_bound
-from dfl_unlearn.evaluation.audits.references.replicas import (
+from dfl_unlearn.evaluation.audits.references.replica_runner import (
     map_replicas,
     replica_rng_trees,
 )

@@ -10,7 +10,7 @@ import pytest
 import torch
 from networks import opposed_run
 
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
@@ -20,14 +20,17 @@ from dfl_unlearn.evaluation.audits.audit import (
     audit_noise_std,
     one_run_audit,
 )
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ZeroNoiseTree,
 )
 from dfl_unlearn.evaluation.audits.references.r2d import RewindExperiment
 from dfl_unlearn.unlearning.methods.rewind import certificate
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-from dfl_unlearn.unlearning.protocols.at_peer import base_variant, rewind_certificate
+from dfl_unlearn.unlearning.protocols.at_peer import (
+    local_then_gossip_variant,
+    rewind_certificate,
+)
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 REQUEST = ForgetRequest.samples(peer=0, indices=[0, 1], request_id="r0")
@@ -90,7 +93,7 @@ def test_a_sensitivity_that_is_too_small_is_refuted_by_the_shift(run, monkeypatc
 
 @pytest.mark.slow
 def test_steps_on_forgotten_rows_in_place_of_kept_ones_are_refuted(run, monkeypatch):
-    right = base_variant.local_task
+    right = local_then_gossip_variant.local_task
 
     def leaking(*given, **named):
         task = right(*given, **named)
@@ -98,7 +101,7 @@ def test_steps_on_forgotten_rows_in_place_of_kept_ones_are_refuted(run, monkeypa
         inputs[:2], labels[:2] = task.forget.inputs, task.forget.labels
         return replace(task, retain=TensorBatch(inputs, labels))
 
-    monkeypatch.setattr(base_variant, "local_task", leaking)
+    monkeypatch.setattr(local_then_gossip_variant, "local_task", leaking)
     found = audit(run, replace(METHOD, rewind=0.75), noise_check=False)
     assert found.verdict == "refuted"
     assert found.shift_measured > 2 * found.claim.sensitivity

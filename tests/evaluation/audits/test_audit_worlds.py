@@ -20,17 +20,17 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.references.fixed_points import (
-    minimizer_or_fixed_point,
-    overwrite_forget_set,
-    retain_set_of,
+from dfl_unlearn.evaluation.audits.references.dispatch_newton_fine_tune import (
+    build_audit_experiment,
 )
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ZeroNoiseTree,
 )
-from dfl_unlearn.evaluation.audits.references.select_reference import (
-    build_audit_experiment,
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
+    minimizer_or_fixed_point,
+    overwrite_forget_set,
+    retain_set_of,
 )
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
@@ -175,7 +175,7 @@ def test_targets_of_large_models_come_without_dense_matrices(monkeypatch):
         dense = minimizer_or_fixed_point(run, kept, stacked=stacked)
         with monkeypatch.context() as small:
             small.setattr(
-                "dfl_unlearn.evaluation.audits.references.fixed_points._LARGEST_DENSE",
+                "dfl_unlearn.evaluation.audits.references.retain_set_optimum._LARGEST_DENSE",
                 1,
             )
             sparse = minimizer_or_fixed_point(run, kept, stacked=stacked)

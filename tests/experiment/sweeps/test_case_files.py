@@ -8,8 +8,8 @@ from sweep_base import tiny
 from dfl_unlearn import cli
 from dfl_unlearn._core.files.config_file import to_toml
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.experiment.sweeps import case_files, run
-from dfl_unlearn.experiment.sweeps.case_files import pack_case, unpack_case
+from dfl_unlearn.experiment.sweeps import case_file_transfer, run
+from dfl_unlearn.experiment.sweeps.case_file_transfer import pack_case, unpack_case
 
 PUBLIC = (b"new", False)
 
@@ -41,7 +41,9 @@ def test_a_folder_is_replaced_whole_or_not_at_all(tmp_path, monkeypatch):
     with pytest.raises(DflUnlearnError, match="must be inside"):
         unpack_case(tmp_path, "a", {"cases/a/new": PUBLIC, "../outside": PUBLIC})
     with monkeypatch.context() as patch:
-        patch.setattr(case_files, "flush_tree", lambda _: os.stat(tmp_path / "none"))
+        patch.setattr(
+            case_file_transfer, "flush_tree", lambda _: os.stat(tmp_path / "none")
+        )
         with pytest.raises(DflUnlearnError):
             unpack_case(tmp_path, "a", {"cases/a/new": PUBLIC})
     unpack_case(tmp_path, "a", {})  # the answer for a lost worker

@@ -10,7 +10,7 @@ from file_faults import killed_at, watched
 from sweep_base import forgetting
 
 from dfl_unlearn._core.files import deferred_flush
-from dfl_unlearn.accounting.noise import release
+from dfl_unlearn.accounting.noise import clip_and_add_noise
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.experiment.sweeps import Sweep, failed_cases, run_sweep
 from dfl_unlearn.reporting.results.sweep_view import SweepView
@@ -152,14 +152,14 @@ def test_after_a_restart_a_case_is_refused_kept_and_begun_anew(tmp_path, monkeyp
 
 
 def test_the_charge_is_on_the_disk_before_secure_noise_is_drawn(tmp_path, monkeypatch):
-    disk, found, draw = Disk(), [], release.discrete_gaussian_grid_noise
+    disk, found, draw = Disk(), [], clip_and_add_noise.discrete_gaussian_grid_noise
 
     def drawn(*given):
         (case,) = tmp_path.glob("cases/[!.]*")
         found.append((markers(tmp_path), disk.lacks(case)))
         return draw(*given)
 
-    monkeypatch.setattr(release, "discrete_gaussian_grid_noise", drawn)
+    monkeypatch.setattr(clip_and_add_noise, "discrete_gaussian_grid_noise", drawn)
     with watched(disk):
         run_sweep(sweep(noise_mode="secure"), tmp_path)
     assert found == [([], [])]

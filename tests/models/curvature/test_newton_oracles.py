@@ -6,10 +6,10 @@ import torch
 from networks import full_batch, l6_data, logistic4, path4, r4_data, r4_request, ridge
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.newton import newton_minimize, newton_step
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,

@@ -14,7 +14,7 @@ import torch
 from networks import full_batch
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.curvature.objective_and_operators import DiagonalFisher
 from dfl_unlearn.models.zoo import models

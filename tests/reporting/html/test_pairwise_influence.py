@@ -15,7 +15,7 @@ from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.tracing import exact_influence
 from dfl_unlearn.tracing.exact_influence import (
     best_influence,

@@ -13,7 +13,7 @@ from dfl_unlearn.reporting.plots._style import INFLUENCE
 from dfl_unlearn.reporting.plots.influence import trace_title
 from dfl_unlearn.reporting.plots.influence_animation import write_influence_gif
 from dfl_unlearn.reporting.plots.paper import video
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power
 
 

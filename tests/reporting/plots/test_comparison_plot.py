@@ -8,7 +8,7 @@ from matplotlib.figure import Figure
 from matplotlib.text import Text
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.benchmark import MINIMUM, Line, compare
+from dfl_unlearn.evaluation.method_comparison import MINIMUM, Line, compare
 from dfl_unlearn.reporting.plots._style import STYLE
 from dfl_unlearn.reporting.plots.benchmark_gap_vs_cost import gap_against_cost
 

@@ -14,9 +14,9 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
-from dfl_unlearn.engine.rounds.evaluation_history import History
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology

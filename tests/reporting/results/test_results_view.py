@@ -9,8 +9,8 @@ from results.handmade import made_outcome, made_run, three_outcomes
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
-from dfl_unlearn.evaluation.view import evaluate
 from dfl_unlearn.reporting.results.run_view import ResultsView, plain
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.tracing.exact_influence import track_influence

@@ -1,8 +1,10 @@
 import pytest
 from results.sweep_samples import privacy_sweep
 
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+    axis_display_names,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import axis_display_names
 from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     protocol_curves_along_axis,
 )

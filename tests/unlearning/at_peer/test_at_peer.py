@@ -9,9 +9,9 @@ import torch
 from networks import blobs, opposed_run
 
 from dfl_unlearn.accounting.certificate import Assumption
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.fault_models import MessageLoss
 from dfl_unlearn.engine.failures.plan import FaultPlan
@@ -22,7 +22,7 @@ from dfl_unlearn.errors import (
     UnknownNameError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.evaluation.view import evaluate
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn

@@ -19,10 +19,10 @@ from torch import nn
 from dfl_unlearn.accounting.bounds.rewind_sensitivity import trajectory_sensitivity
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.run import state_digest
+from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import (
@@ -34,8 +34,8 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d

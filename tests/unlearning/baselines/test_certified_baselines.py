@@ -7,7 +7,7 @@ import torch
 from worlds import BOUND, asked_in, trained
 
 from dfl_unlearn import simulate, unlearn
-from dfl_unlearn.accounting.noise.release import simulated_unit_noise
+from dfl_unlearn.accounting.noise.clip_and_add_noise import simulated_unit_noise
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import (
     GroupPrivacyError,

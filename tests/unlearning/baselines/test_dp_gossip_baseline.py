@@ -15,7 +15,7 @@ from dfl_unlearn.accounting.mechanisms import (
 )
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     GroupPrivacyError,
@@ -188,7 +188,7 @@ def test_more_records_than_the_noise_hides_are_refused():
 
 
 def test_a_stored_run_keeps_its_claim(tmp_path):
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
     from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
     data = PeerData.load("gaussian-classes", peers=4, seed=0)

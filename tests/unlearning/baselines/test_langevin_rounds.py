@@ -11,7 +11,7 @@ from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, simulate, unl
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import SensitivityUnprovenError
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import ZeroNoiseTree
+from dfl_unlearn.evaluation.audits.references.experiment_interface import ZeroNoiseTree
 from dfl_unlearn.models.zoo import linear, mlp
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes

@@ -20,14 +20,14 @@ from worlds import watching
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.merge_requests import coalesce
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.protocols.newton.variant import UNNOISED
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import UNNOISED
 from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
 
 DELTA = 1e-5

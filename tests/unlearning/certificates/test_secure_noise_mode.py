@@ -12,12 +12,12 @@ from safetensors.torch import load_file
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
 from dfl_unlearn.accounting.mechanisms import DiscreteGaussianMechanism
-from dfl_unlearn.accounting.noise.release import project_ball_
+from dfl_unlearn.accounting.noise.clip_and_add_noise import project_ball_
 from dfl_unlearn.accounting.noise.secure_noise import to_grid
 from dfl_unlearn.accounting.rdp import rdp_curve_of
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
@@ -327,7 +327,9 @@ def test_rounding_leaves_models_as_near_to_their_target_as_charged(
         rounded.append((to_grid(value, grid), grid))
         return rounded[-1][0].copy()
 
-    monkeypatch.setattr("dfl_unlearn.accounting.noise.release.to_grid", watched)
+    monkeypatch.setattr(
+        "dfl_unlearn.accounting.noise.clip_and_add_noise.to_grid", watched
+    )
     # As coarse as it gets beside the cap, so that rounding is what is seen.
     coarse = replace(NEWTON, epsilon=0.01)
     for peer in range(5):

@@ -74,7 +74,7 @@ def test_models_of_any_layers_are_served():
 
     model = models.build("small-cnn", input_shape=(36,), num_classes=3, channels=(2, 3))
     generator = torch.Generator().manual_seed(0)
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
 
     x = torch.rand(20, 36, generator=generator, dtype=torch.float64)
     y = torch.arange(20) % 3
@@ -91,7 +91,7 @@ def test_regressions_are_refused():
     from dfl_unlearn.errors import MissingInputError
 
     x = torch.randn(12, 2, generator=torch.Generator().manual_seed(1)).double()
-    from dfl_unlearn.data.peers import PeerData
+    from dfl_unlearn.data.peer_data import PeerData
 
     data = PeerData.from_tensors([(x, x[:, 0])], test=(x, x[:, 0]))
     with pytest.raises(MissingInputError, match="class_count"):

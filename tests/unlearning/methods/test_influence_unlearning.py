@@ -8,7 +8,7 @@ import torch
 from one_peer import WIDTHS, act, mlp, samples, trained
 from oracles import soft_labels as oracle
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.methods.influence_unlearning import InfluenceUnlearning

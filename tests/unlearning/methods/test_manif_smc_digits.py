@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.poisoning import mislabelled
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.errors import MissingDataError
-from dfl_unlearn.evaluation.view import evaluate
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology

@@ -8,7 +8,7 @@ import torch
 from networks import blobs
 from one_peer import act, mlp, samples, trained
 
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree

@@ -10,11 +10,11 @@ from noises import measured, noise_of
 from torch import nn
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.run import state_digest
+from dfl_unlearn.engine.trained_run import state_digest
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     ResidualExceedsCapError,

@@ -21,7 +21,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.formats.data_directory import search_folders
+from dfl_unlearn.data.formats.search_path_and_subsets import search_folders
 from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import InvalidArgumentError

@@ -14,10 +14,10 @@ from noises import measured, noise_of, share_noise
 
 from dfl_unlearn.accounting.certificate import certify
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import Guard, Transport
 from dfl_unlearn.engine.record.plan import RecordPlan

@@ -40,7 +40,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.experiment import read_experiment, run_experiment
-from dfl_unlearn.simulation.folder.serialization import request_to_dict
+from dfl_unlearn.simulation.folder.config_and_request_json import request_to_dict
 from dfl_unlearn.topology.peer_departure import without_peer
 from dfl_unlearn.tracing.exact_influence import leave_out
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes

@@ -11,7 +11,7 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnknownPeerError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import continue_training, simulate
-from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer

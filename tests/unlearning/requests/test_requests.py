@@ -15,7 +15,7 @@ from dfl_unlearn.errors import (
     MissingInputError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.evaluation.view import evaluate
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
 from dfl_unlearn.reporting.report import report_page
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.simulation.simulator import retrain, simulate

@@ -326,7 +326,7 @@ def test_the_log_shows_a_stale_model_when_the_rule_is_taken_out(monkeypatch):
 def one_noise(monkeypatch):
     """The same noise for every attempt, whose own covers what goes wrong too."""
     monkeypatch.setattr(
-        "dfl_unlearn.accounting.noise.release.simulated_unit_noise",
+        "dfl_unlearn.accounting.noise.clip_and_add_noise.simulated_unit_noise",
         lambda entry, shape, rng: rng.normal(shape, "unlearn-noise", request="r0"),
     )
 

@@ -29,7 +29,7 @@ from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     step_contraction,
     trajectory_sensitivity,
 )
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.rng import RngTree

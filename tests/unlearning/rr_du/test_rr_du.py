@@ -14,11 +14,11 @@ from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.accounting.rdp import rdp_to_epsilon
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rejected_attempts import ASKED_AGAIN, Refusals
@@ -33,8 +33,8 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
-from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of

@@ -33,7 +33,7 @@ from dfl_unlearn.engine.training import loop
 from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.errors import ReplayDivergedError, StoreCorruptError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.simulation.folder import platforms
+from dfl_unlearn.simulation.folder import cross_platform_tolerance
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
@@ -81,7 +81,9 @@ def elsewhere(*, start=ROUNDING, noise=ROUNDING, features=ROUNDING, named=True):
 
     with pytest.MonkeyPatch.context() as patch:
         if named:
-            patch.setattr(platforms, "processor_and_libraries", lambda: ["another"])
+            patch.setattr(
+                cross_platform_tolerance, "processor_and_libraries", lambda: ["another"]
+            )
         patch.setattr(loop, "initial_state", initial_state)
         patch.setattr(RngTree, "normal", unit_noise)
         patch.setattr(with_features, "_whitening_matrix", whitening_matrix)

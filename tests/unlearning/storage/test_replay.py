@@ -23,7 +23,10 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
-from dfl_unlearn.unlearning.storage.replay import committed_requests, replay_request
+from dfl_unlearn.unlearning.storage.replay_committed_requests import (
+    committed_requests,
+    replay_request,
+)
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(rounds=6, local=LocalSteps(batch_size=5), evaluate_every=2)

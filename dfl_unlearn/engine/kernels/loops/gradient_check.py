@@ -6,7 +6,7 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.bfloat16 import Bfloat16Mode
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ModuleGradient
 from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.engine.kernels.loops.attention import AttentionGradient

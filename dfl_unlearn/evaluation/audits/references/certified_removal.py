@@ -12,15 +12,15 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.rounds.global_objective import network_objective
-from dfl_unlearn.evaluation.audits.references.fixed_points import (
-    minimizer_or_fixed_point,
-)
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ReplicatedExperiment,
     in_float64,
     reference_noise,
     run_once_for_guarantee,
+)
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
+    minimizer_or_fixed_point,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.protocols.baselines.certified_removal import (

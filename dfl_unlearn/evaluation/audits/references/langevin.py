@@ -14,17 +14,17 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.accounting.bounds.langevin import accumulated_noise_std
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
-from dfl_unlearn.evaluation.audits.references.fixed_points import (
-    ExactTarget,
-    retain_set_of,
-)
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ZeroNoiseTree,
     in_float64,
+)
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
+    ExactTarget,
+    retain_set_of,
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim
 from dfl_unlearn.rng import RngTree

@@ -14,17 +14,17 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.references.fixed_points import (
-    ExactTarget,
-    retain_set_of,
-)
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     in_float64,
     reference_noise,
     run_once_for_guarantee,
+)
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
+    ExactTarget,
+    retain_set_of,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate

@@ -9,19 +9,19 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.evaluation.audits.references.fixed_points import (
-    minimizer_or_fixed_point,
-)
-from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ReplicatedExperiment,
     in_float64,
     run_once_for_guarantee,
 )
+from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
+    minimizer_or_fixed_point,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.protocols.rr_du.token import Token
+from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 
 _PATH_NUMBERS = 48  # number of values of a token's path that the distinguisher sees
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DataError, NumericalError
 from dfl_unlearn.models.curvature.stored.packed_symmetric import (
     pack_triangle,

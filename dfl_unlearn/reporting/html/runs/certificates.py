@@ -15,14 +15,14 @@ from dfl_unlearn.accounting.certificate import (
 )
 from dfl_unlearn.accounting.certificate_evidence import HEADING, Evidence
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
-from dfl_unlearn.engine.messages.training_exposure import (
+from dfl_unlearn.engine.messages.pre_request_exposure import (
     Sent,
     training_messages_by_owner,
 )
 from dfl_unlearn.evaluation.audits.save_results import load_audits
 from dfl_unlearn.reporting.html import glossary
 from dfl_unlearn.reporting.html import text_formatting as wording
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     CLAIM_WORDS,
     certificate_status,
 )

@@ -6,14 +6,17 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.reporting.html.document import Chart, chart_row
 from dfl_unlearn.reporting.html.plotly_traces import axis, marker_trace, reference_line
-from dfl_unlearn.reporting.html.runs.influence import hop_curves, log_percent_axis
+from dfl_unlearn.reporting.html.runs.influence_charts import (
+    hop_curves,
+    log_percent_axis,
+)
 from dfl_unlearn.reporting.plots._style import percent
 from dfl_unlearn.reporting.results.figure_data.correction_dilution import (
     ForgetLosses,
     forget_losses_during_gossip,
     remaining_correction_fractions,
 )
-from dfl_unlearn.reporting.results.figure_data.series import horizontal_line
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import horizontal_line
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
 

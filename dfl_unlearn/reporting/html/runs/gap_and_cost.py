@@ -13,14 +13,14 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     category_axis,
     mean_with_range_whiskers,
 )
-from dfl_unlearn.reporting.results.figure_data.retraining_gap import (
-    RetrainingGaps,
-    retraining_gaps,
-)
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     CLAIM_WORDS,
     PeerRange,
     certificate_status,
+)
+from dfl_unlearn.reporting.results.figure_data.retraining_gap import (
+    RetrainingGaps,
+    retraining_gaps,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 

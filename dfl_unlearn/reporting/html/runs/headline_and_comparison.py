@@ -6,10 +6,10 @@ from typing import NamedTuple
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.accounting.certificate import CLAIMED
-from dfl_unlearn.engine.run import describe_events
+from dfl_unlearn.engine.trained_run import describe_events
 from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.html.runs.certificates import certificate_blocks
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.protocol_comparison import (
     COSTS,
     Column,

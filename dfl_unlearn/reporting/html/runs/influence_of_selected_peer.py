@@ -21,7 +21,11 @@ from dfl_unlearn.reporting.html.document import (
     chart_row,
     json_script_element,
 )
-from dfl_unlearn.reporting.html.runs import influence, interactive_topology, training
+from dfl_unlearn.reporting.html.runs import (
+    influence_charts,
+    interactive_topology,
+    training,
+)
 from dfl_unlearn.reporting.results.figure_data.influence_matrix import (
     pairwise_influence,
 )
@@ -60,7 +64,7 @@ def influence_section(view: ResultsView) -> Html:
             view.run, own.rounds[interactive_topology.slider_trace_rows(own)], keep
         )
     words = _peer_sentences(view, own)
-    heat, *curves = influence.influence_charts(view, own)
+    heat, *curves = influence_charts.influence_charts(view, own)
     return h.section(
         _TITLE,
         _peer_selector(view, of_peers, own.source) if of_peers else Html(),
@@ -97,7 +101,7 @@ def _peer_sentences(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, st
 def _compress_peer_content(view: ResultsView, trace: InfluenceTrace) -> str:
     """Return a source peer's figures and text as deflated, base64-encoded JSON."""
     charts = (
-        *influence.influence_charts(view, trace),
+        *influence_charts.influence_charts(view, trace),
         *training.peer_training_charts(view, trace.source),
     )
     figures = [

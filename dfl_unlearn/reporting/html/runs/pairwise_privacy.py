@@ -8,13 +8,13 @@ from dfl_unlearn.reporting.html.runs.interactive_topology import (
     BAR_BELOW,
     coloured_network,
 )
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    evenly_spaced_indices,
+    format_hops,
+)
 from dfl_unlearn.reporting.results.figure_data.pairwise_privacy import (
     PrivacyByPeer,
     privacy_by_peer,
-)
-from dfl_unlearn.reporting.results.figure_data.series import (
-    evenly_spaced_indices,
-    format_hops,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.tracing.pairwise_privacy import worst_by_hops

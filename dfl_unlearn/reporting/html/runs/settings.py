@@ -6,7 +6,7 @@ from typing import Any
 import dfl_unlearn
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.results.run_view import ResultsView
 

@@ -6,7 +6,7 @@ import numpy as np
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.engine.rounds.evaluation_history import History
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
 from dfl_unlearn.reporting.html.document import (
     Chart,
     chart,
@@ -22,7 +22,7 @@ from dfl_unlearn.reporting.html.plotly_traces import (
     mean_with_range_whiskers,
     status_marker,
 )
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
     evenly_spaced_indices,
 )

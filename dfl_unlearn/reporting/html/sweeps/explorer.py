@@ -21,6 +21,7 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     format_table_number,
     round_for_chart,
 )
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     Group,
     Place,
@@ -28,7 +29,6 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
     axis_value_text,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import chooses_protocol
 
 MOST_VALUES = 30_000
 """Maximum number of values in the explorer, about 1 MB of the report."""

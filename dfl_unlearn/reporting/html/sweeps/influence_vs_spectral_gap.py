@@ -12,7 +12,7 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     layout_with_legend_below,
     round_for_chart,
 )
-from dfl_unlearn.reporting.results.figure_data.series import suits_log_axis
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
 from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
     GapPanel,
     NetworkPoint,

@@ -13,7 +13,8 @@ from dfl_unlearn.reporting.html.sweeps.markers_and_menus import (
     percent,
 )
 from dfl_unlearn.reporting.html.text_formatting import SCOPES
-from dfl_unlearn.reporting.results.figure_data.series import format_seeds
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_seeds
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     UTILITY,
     CombinedGuarantee,
@@ -23,7 +24,6 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
 from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (
     GapPanel,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import chooses_protocol
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import PrivacyPanel
 
 # A setting, and the protocols that guarantee the same epsilon there.

@@ -16,7 +16,7 @@ from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.reporting.html.sweeps.explorer import metric_sort_key
 from dfl_unlearn.reporting.html.sweeps.markers_and_menus import format_table_number
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Row
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SeedStatistics,
     SummaryLine,

@@ -29,9 +29,9 @@ from dfl_unlearn.reporting.plots.sweeps.method_comparison import (
 )
 from dfl_unlearn.reporting.plots.sweeps.metric_curves import axis_lines, heat
 from dfl_unlearn.reporting.plots.sweeps.privacy_utility_curves import privacy_utility
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import full_axis_name
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import chooses_protocol
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 __all__ = [

@@ -13,10 +13,10 @@ from dfl_unlearn.reporting.plots._style import GREY, percent_axis
 from dfl_unlearn.reporting.plots.method_marks import NO_GUARANTEE, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import Rows
 from dfl_unlearn.reporting.plots.paper.text_wrapping import escape_without_truncating
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_seeds
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.series import format_seeds
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepCurve
-from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 
 _NO_METHOD = MethodStyle(GREY, "circle")
 

@@ -31,7 +31,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     format_value_axis,
 )
-from dfl_unlearn.reporting.results.figure_data.series import suits_log_axis
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap import (

@@ -33,12 +33,12 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.recovery import draw_recovery
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Block, Row
-from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     format_seeds,
     suits_log_axis,
 )
+from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
+from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
 from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
     selected_blocks,
     table_styles,

@@ -37,7 +37,7 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     format_seed_count,
     format_value_axis,
 )
-from dfl_unlearn.reporting.results.figure_data.series import label_with_guarantee
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import label_with_guarantee
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
     axis_value_text,
@@ -48,7 +48,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     heat_map_grids_by_protocol,
     protocol_curves_along_axis,
 )
-from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _MOST_TICKS = 8

@@ -28,8 +28,8 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     format_seed_count,
     format_value_axis,
 )
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import series_rows
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.series import series_rows
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     UTILITY,
     SweepCurve,

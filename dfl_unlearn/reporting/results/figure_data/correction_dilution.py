@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
     means_by_hop_distance,
 )

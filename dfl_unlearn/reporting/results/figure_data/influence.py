@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Floats,
     Integers,
     Series,

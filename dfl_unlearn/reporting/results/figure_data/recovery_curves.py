@@ -9,12 +9,12 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
-from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Floats,
     Integers,
     certificate_status,
 )
+from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
     selected_blocks,
     table_styles,

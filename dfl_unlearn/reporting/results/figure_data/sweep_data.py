@@ -15,17 +15,19 @@ import numpy as np
 
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, World
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )
-from dfl_unlearn.reporting.results.figure_data.series import CLAIM_WORDS
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import axis_display_names
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import (
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+    axis_display_names,
+)
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_value_text as axis_value_text,
 )
-from dfl_unlearn.reporting.results.sweep_protocol_labels import CLAIMS, NO_CLAIM
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS, NO_CLAIM
 from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from typing import Any
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import axis_value_text
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
 
 Where = Mapping[str, Any] | None
 """Maps an axis, ``protocol`` or ``request`` to the value or values to show."""

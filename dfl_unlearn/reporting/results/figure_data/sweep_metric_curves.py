@@ -9,7 +9,7 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.figure_data.series import Floats, Series
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats, Series
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     SummaryLine,

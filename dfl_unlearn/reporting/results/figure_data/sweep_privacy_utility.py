@@ -13,7 +13,13 @@ from typing import Any
 import numpy as np
 
 from dfl_unlearn.evaluation.tables.metric_table import World
-from dfl_unlearn.reporting.results.figure_data.series import Series, horizontal_line
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    Series,
+    horizontal_line,
+)
+from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+    protocols_at_plan_index,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     BASELINES,
     UTILITY,
@@ -22,9 +28,6 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
     format_axis_values,
     use_whiskers_if_bands_overlap,
-)
-from dfl_unlearn.reporting.results.figure_data.sweep_labels import (
-    protocols_at_plan_index,
 )
 
 MOST_PANELS = 60

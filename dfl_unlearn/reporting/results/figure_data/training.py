@@ -6,10 +6,10 @@ from dataclasses import dataclass, fields, is_dataclass
 import numpy as np
 
 from dfl_unlearn.engine.config import trainers
-from dfl_unlearn.engine.rounds.evaluation_history import History
-from dfl_unlearn.engine.run import TrainedRun, describe_curve_test_samples
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
+from dfl_unlearn.engine.trained_run import TrainedRun, describe_curve_test_samples
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.reporting.results.figure_data.series import (
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     PeerRange,
     Series,
     certificate_status,

@@ -20,7 +20,7 @@ from dfl_unlearn.accounting.certificate import (
     status_from_assumptions,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.errors import (

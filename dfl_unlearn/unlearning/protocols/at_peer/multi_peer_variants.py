@@ -9,13 +9,13 @@ import torch
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.folder.run_io import request_to_dict
 from dfl_unlearn.unlearning.certificates.shared_assumptions import format_peers
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
-from dfl_unlearn.unlearning.protocols.at_peer.base_variant import (
+from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     CorrectedState,
     RequesterVariant,
     run_local_method,

@@ -20,8 +20,8 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.personal_state import Personal
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
@@ -35,8 +35,10 @@ from dfl_unlearn.tracing.exact_influence import best_influence
 from dfl_unlearn.unlearning.contracts import Cost, Outcome
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-from dfl_unlearn.unlearning.protocols.at_peer.base_variant import RequesterVariant
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
+from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
+    RequesterVariant,
+)
 from dfl_unlearn.unlearning.protocols.at_peer.rewind_certificate import (
     a_priori_sensitivity_bound,
     exact_certificate,

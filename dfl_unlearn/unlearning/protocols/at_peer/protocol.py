@@ -30,15 +30,17 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.protocols.at_peer.base_variant import RequesterVariant
 from dfl_unlearn.unlearning.protocols.at_peer.certificate import GOSSIP
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import (
     AtPeerFields,
     Reentry,
+)
+from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
+    RequesterVariant,
 )
 from dfl_unlearn.unlearning.protocols.at_peer.multi_peer_variants import (
     AllPeersVariant,
@@ -46,7 +48,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.multi_peer_variants import (
     without_noise,
 )
 from dfl_unlearn.unlearning.protocols.at_peer.network_rewind import RewindNetworkVariant
-from dfl_unlearn.unlearning.protocols.at_peer.owner_variants import (
+from dfl_unlearn.unlearning.protocols.at_peer.owner_only_variants import (
     DeltaVariant,
     MaintainVariant,
     PinnedVariant,

@@ -31,12 +31,15 @@ from dfl_unlearn.accounting.certificate import (
     status_from_assumptions,
 )
 from dfl_unlearn.accounting.certificate_evidence import Evidence
-from dfl_unlearn.accounting.noise.release import GaussianRelease, simulated_unit_noise
+from dfl_unlearn.accounting.noise.clip_and_add_noise import (
+    GaussianRelease,
+    simulated_unit_noise,
+)
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidPrivacyParameterError,
     NumericalError,
@@ -47,7 +50,10 @@ from dfl_unlearn.models.curvature.newton import NewtonPath, newton_minimize
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.simulation.folder.platforms import TOLERANCE, relative_distance
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    TOLERANCE,
+    relative_distance,
+)
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (

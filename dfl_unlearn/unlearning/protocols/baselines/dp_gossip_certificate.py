@@ -8,14 +8,14 @@ from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import RdpCurve
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     GroupPrivacyError,
     SensitivityUnprovenError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.tracing.private_training_conditions import training_mechanisms
+from dfl_unlearn.tracing.pairwise_privacy_conditions import training_mechanisms
 
 
 def check_group_privacy_applies(run: TrainedRun, request: ForgetRequest) -> None:

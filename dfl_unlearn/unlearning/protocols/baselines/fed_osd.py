@@ -29,23 +29,23 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, baselines
-from dfl_unlearn.unlearning.protocols.baselines.forget_updates import (
+from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
     check_classifier,
     check_one_model,
     optimizer_like,
 )
-from dfl_unlearn.unlearning.protocols.baselines.recovering import (
+from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
     StepResult,
 )

@@ -22,17 +22,17 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import baselines
-from dfl_unlearn.unlearning.protocols.baselines.forget_updates import (
+from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
     check_classifier,
     check_one_model,
 )
-from dfl_unlearn.unlearning.protocols.baselines.recovering import (
+from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
     StepResult,
 )

@@ -15,12 +15,12 @@ from typing import ClassVar
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, baselines
-from dfl_unlearn.unlearning.protocols.baselines.recovering import (
+from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
     StepResult,
 )

@@ -31,10 +31,10 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, baselines
-from dfl_unlearn.unlearning.protocols.baselines.recovering import (
+from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
     StepResult,
 )

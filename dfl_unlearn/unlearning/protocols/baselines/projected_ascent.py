@@ -23,15 +23,15 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.accounting.noise.release import project_ball_
+from dfl_unlearn.accounting.noise.clip_and_add_noise import project_ball_
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
-from dfl_unlearn.unlearning.protocols.baselines.forget_updates import (
+from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     check_classifier,
     check_one_model,
 )

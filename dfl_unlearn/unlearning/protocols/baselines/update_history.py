@@ -22,8 +22,8 @@ from dfl_unlearn.engine.rounds.local_training import (
     peer_objective_weights,
 )
 from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
-from dfl_unlearn.engine.run import TrainedRun, continuation_config
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
 from dfl_unlearn.engine.trainers.client_sampling import ClientSampling
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (

@@ -10,7 +10,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Bound, Certificate, certify
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.unlearning.certificates.adaptive_requests import (
     adaptive_request_assumptions,
@@ -25,7 +25,10 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_e
 from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import NOT_REPEATABLE
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
 from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
-from dfl_unlearn.unlearning.protocols.newton.variant import Correction, NewtonVariant
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
+    Correction,
+    NewtonVariant,
+)
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     training_fault_notes,
 )

@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.scoring.inference import Predictor
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import initial_params, samples_per_round
 from dfl_unlearn.engine.training.protocol_timer import untimed
 from dfl_unlearn.models.curvature.block_fisher import BlockFisher, single_block
@@ -41,7 +41,7 @@ from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
     DIAGONALS,
     NewtonFields,
 )
-from dfl_unlearn.unlearning.protocols.newton.variant import FLOAT_BYTES
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import FLOAT_BYTES
 
 _QUASI_NEWTON_STEPS = 1000
 # Work budget for correcting a neural network: its fraction of retraining's per-sample

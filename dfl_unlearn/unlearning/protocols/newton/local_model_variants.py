@@ -16,7 +16,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport, multiples_after_broadcast
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
@@ -33,7 +33,7 @@ from dfl_unlearn.unlearning.protocols.newton.noise import (
     calibrate_release_noise,
     per_peer_ledger_notes,
 )
-from dfl_unlearn.unlearning.protocols.newton.variant import (
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     FLOAT_BYTES,
     Correction,
     Release,

@@ -35,7 +35,7 @@ from torch import Tensor
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.block_fisher import (
     check_block_sizes,
@@ -56,7 +56,7 @@ from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     bound_after_one_newton_step,
     infinite_bound,
 )
-from dfl_unlearn.unlearning.protocols.newton.variant import (
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     FLOAT_BYTES,
     Correction,
     NewtonVariant,

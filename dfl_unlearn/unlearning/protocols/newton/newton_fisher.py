@@ -40,7 +40,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.newton import (
@@ -55,7 +55,7 @@ from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.requester_only_variant import (
     RequesterAloneVariant,
 )
-from dfl_unlearn.unlearning.protocols.newton.variant import NewtonVariant
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import NewtonVariant
 
 
 @protocols.register("newton-fisher")

@@ -12,11 +12,11 @@ from torch import Tensor
 from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.interface import optional_method
 from dfl_unlearn.errors import (
     NumericalError,
@@ -49,7 +49,7 @@ from dfl_unlearn.unlearning.protocols.newton.certificate import (
 )
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
-from dfl_unlearn.unlearning.protocols.newton.variant import (
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     UNNOISED,
     Correction,
     NewtonVariant,

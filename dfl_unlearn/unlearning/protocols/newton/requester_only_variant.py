@@ -49,7 +49,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     MissingRecordError,
     ResidualExceedsCapError,
@@ -62,7 +62,7 @@ from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
     requester_only_bound,
 )
-from dfl_unlearn.unlearning.protocols.newton.variant import (
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     Correction,
     NewtonVariant,
     check_view_scope_supported,

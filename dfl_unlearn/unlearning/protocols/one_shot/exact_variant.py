@@ -4,8 +4,8 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import NEVER_HAD, Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
-from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.unlearning.certificates.exact import certify_exact

@@ -17,7 +17,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import (
     Statistics,
     label_sampling_uniforms,
@@ -39,7 +39,7 @@ from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     infinite_bound,
 )
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
-from dfl_unlearn.unlearning.protocols.newton.variant import (
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     FLOAT_BYTES,
     Correction,
     NewtonVariant,

@@ -14,7 +14,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training import curvature_statistics as stored
 from dfl_unlearn.engine.training.protocol_timer import untimed
 from dfl_unlearn.errors import UnsupportedRequestError

@@ -37,7 +37,7 @@ from dfl_unlearn.accounting.mechanisms import (
     Mechanism,
     SampledGaussianMechanism,
 )
-from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.accounting.rdp import (
     DEFAULT_ORDERS,
     RdpCurve,
@@ -46,7 +46,7 @@ from dfl_unlearn.accounting.rdp import (
 )
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,

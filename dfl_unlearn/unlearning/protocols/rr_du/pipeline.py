@@ -8,7 +8,7 @@ from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import TopologyError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
@@ -20,12 +20,12 @@ from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
 from dfl_unlearn.unlearning.contracts import Cost, Outcome
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
-from dfl_unlearn.unlearning.protocols.rr_du.token import Token, Watch
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import (
     NaturalVisit,
     Route,
     sample_token_route,
 )
+from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token, Watch
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults

@@ -37,14 +37,14 @@ from typing import ClassVar, Literal
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.rr_du import pipeline
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
-from dfl_unlearn.unlearning.protocols.rr_du.token import Watch
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
+from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Watch
 from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
 
 

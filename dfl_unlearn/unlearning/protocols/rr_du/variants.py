@@ -13,10 +13,10 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.bounds.network_dp import lamri_noise_std
-from dfl_unlearn.accounting.noise.release import project_ball_
+from dfl_unlearn.accounting.noise.clip_and_add_noise import project_ball_
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import initial_params
 from dfl_unlearn.errors import InvalidHyperparameterError, ResidualExceedsCapError
 from dfl_unlearn.rng import RngTree

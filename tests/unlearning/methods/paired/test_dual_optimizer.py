@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from oracles.dual_optimizers import adam, variance_by_simulation
 
 from dfl_unlearn.errors import InvalidArgumentError, InvalidHyperparameterError
-from dfl_unlearn.unlearning.methods.dual_optimizer import (
+from dfl_unlearn.unlearning.methods.dual_optim_optimizers import (
     DecoupledAdam,
     DualOptimizer,
     dual_momentum_variance,

@@ -1,0 +1,53 @@
+"""Normalization of the names and types of a DataFrame's columns."""
+
+import unicodedata
+from collections.abc import Sequence
+from typing import Any
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.formats.tensor_conversion import (
+    is_dataframe_or_series,
+    polars_to_pandas,
+)
+from dfl_unlearn.errors import DataError
+
+_NUMBERS = ("boolean", "decimal", "integer", "floating", "mixed-integer-float")
+
+
+def folded(name: str) -> str:
+    """Return a column's name without differences in case, padding or Unicode form."""
+    return unicodedata.normalize("NFKC", name).strip().casefold()
+
+
+def with_string_names(frame: Any, place: str) -> Any:
+    """Return a pandas DataFrame whose column names are distinct strings."""
+    if not is_dataframe_or_series(frame) or len(frame.shape) != 2:
+        raise DataError(
+            f"{place}: must be a pandas DataFrame or the path of a table, got "
+            f"{type(frame).__name__}; for arrays use PeerData.from_tensors"
+        )
+    frame = polars_to_pandas(frame)
+    frame = frame.set_axis([str(name) for name in frame.columns], axis=1)
+    if not frame.columns.is_unique:
+        twice = frame.columns[frame.columns.duplicated()][0]
+        raise DataError(
+            f"{place}: columns must have different names, got "
+            f"{validate.safe_repr(twice)} twice; rename one"
+        )
+    return frame
+
+
+def with_numeric_types(frame: Any, names: Sequence[str]) -> Any:
+    """Convert columns of Python numbers, booleans or decimals to a numeric type."""
+    from pandas.api import types
+
+    kinds = {}
+    for name in names:
+        if frame[name].dtype == object:
+            kind = types.infer_dtype(frame[name])
+            if kind in _NUMBERS:
+                fits = kind == "integer" and frame[name].dropna().abs().max() < 2**63
+                kinds[name] = (
+                    "boolean" if kind == "boolean" else "Int64" if fits else float
+                )
+    return frame.astype(kinds) if kinds else frame

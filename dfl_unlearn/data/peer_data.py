@@ -1,0 +1,930 @@
+"""The data of all peers in one flat store, with an offset per peer and no padding.
+
+Samples are sorted by peer and then by their position in the source, and their indices
+never change. Forgetting only marks samples as dropped, so a request by one peer changes
+neither the batches nor the indices of another. A peer without samples relays models.
+"""
+
+import math
+import unicodedata
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from datetime import date
+from functools import cached_property
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.backdoor_trigger import Backdoor
+from dfl_unlearn.data.batch import TensorBatch, check_values
+from dfl_unlearn.data.datasets import Dataset, datasets, recipe_options
+from dfl_unlearn.data.fitted_transform import FittedTransform
+from dfl_unlearn.data.formats.document_bytes_and_dates import earliest_date
+from dfl_unlearn.data.formats.tensor_conversion import Rows
+from dfl_unlearn.data.from_peer_arrays import assemble_peer_data
+from dfl_unlearn.data.labels import (
+    Value,
+    decides_regression,
+    infer_classes,
+    inferred_task_assumption,
+    unique_labels,
+)
+from dfl_unlearn.data.norm_bounds import (
+    check_samples_within_bounds,
+    max_squared_norm,
+    squared_norm_bound,
+)
+from dfl_unlearn.data.peer_splits import samples_by_peer, split_test_set_by_peer
+from dfl_unlearn.data.table_preprocessing import TablePreprocessing
+from dfl_unlearn.errors import (
+    DataError,
+    InvalidArgumentError,
+    InvalidTypeError,
+    UnknownPeerError,
+)
+
+if TYPE_CHECKING:
+    from dfl_unlearn.data.forget import ForgetRequest
+
+
+__all__ = ["PeerData", "TensorBatch"]
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class PeerData:
+    """The local datasets of all peers, in one store of R samples.
+
+    Attributes:
+        store: All training samples, ordered by peer.
+        offsets: Peer i holds the samples ``offsets[i] .. offsets[i + 1] - 1``; int64,
+            shape ``(N + 1,)``.
+        origin: Index of each sample in its source, int64, shape ``(R,)``.
+        test: The test set, which no peer trains on.
+        num_classes: Number of classes; 0 means regression. Several labels per sample
+            (``label_columns``) are binary classes or regression targets.
+        name: Name of the dataset.
+        dropped: Mask of forgotten samples, shape ``(R,)``; None if there are none.
+        vacated: Mask of forgotten samples that still count in their peer's divisor
+            (``normalization="fixed"``), shape ``(R,)``; None if there are none.
+        feature_bound: Public bound on the absolute value of every feature, or None. It
+            is chosen without looking at the data and checked against them. Gradient
+            bounds, and hence worst-case noise, are derived from it. uint8 images are
+            scaled to [0, 1] and always have the bound 1.
+        norm_bound: Likewise, a public bound on the norm of every sample, or None.
+        recipe: The arguments of ``load``, with which a stored run rebuilds the data;
+            None for user-supplied arrays.
+        extractor: The assumption about the frozen extractor that produced the features
+            (see ``data.features``); None for raw inputs.
+        backdoor: The planted backdoor (see ``data.poisoning``), used by metrics; None
+            if none is known.
+        condition: The assumption that sample-level guarantees need because
+            preprocessing constants, such as means, may have been computed from the
+            training samples. None if they are fixed or come from other samples.
+        labels_counted: Whether ``num_classes`` was inferred from the labels.
+        classes: The original label or name of each class; None if the labels are class
+            indices.
+        own_tests: Each peer's local test set, for measuring a model on that peer's
+            distribution; None if there is only the shared test set.
+        peer_names: Name of each peer in the source, or None.
+        texts: Whether the inputs are UTF-8 documents, which ``with_features`` encodes.
+        oldest: Creation date of the oldest training sample, if known.
+        triggered: Features of test images with the backdoor trigger, if the inputs are
+            features and so cannot be triggered; otherwise None.
+        idle: Peers without samples whose weight in the objective is not redistributed,
+            so that the others train as before. Used to measure influence; never stored.
+        feature_map: Hash of the public inputs of the feature map, if there is no
+            recipe. It ensures that different maps get different noise.
+        transform: The centring and whitening that ``with_features`` fitted, or None.
+        test_owner: Peer of each test sample in the source (-1 for none, -2 if it was
+            removed with its peer), or None.
+        held_out: As in ``Dataset``.
+        preprocessing: The statistics of a table's columns; its method ``transform``
+            converts new rows to inputs. None for other sources.
+
+    Example:
+        >>> import torch
+        >>> from dfl_unlearn import PeerData
+        >>> x, y = torch.zeros(3, 2), torch.tensor([0, 1, 1])
+        >>> data = PeerData.from_tensors([(x, y), (x[:2], y[:2])], test=(x, y))
+        >>> data.sizes
+        array([3, 2])
+    """
+
+    store: TensorBatch
+    offsets: NDArray[np.int64]
+    origin: NDArray[np.int64]
+    test: TensorBatch
+    num_classes: int
+    name: str
+    dropped: NDArray[np.bool_] | None = None
+    vacated: NDArray[np.bool_] | None = None
+    feature_bound: float | None = None
+    norm_bound: float | None = None
+    recipe: Mapping[str, Any] | None = None
+    extractor: Assumption | None = None
+    backdoor: Backdoor | None = None
+    condition: Assumption | None = None
+    labels_counted: bool = False
+    classes: tuple[Value, ...] | None = None
+    own_tests: tuple[TensorBatch, ...] | None = None
+    peer_names: tuple[str, ...] | None = None
+    texts: bool = False
+    oldest: date | None = None
+    triggered: TensorBatch | None = None
+    idle: tuple[int, ...] = ()
+    feature_map: str | None = None
+    transform: FittedTransform | None = None
+    test_owner: NDArray[np.int64] | None = None
+    held_out: NDArray[np.bool_] | None = None
+    preprocessing: TablePreprocessing | None = None
+
+    def __post_init__(self) -> None:
+        """Validate the layout of the store and every sample."""
+        check_data(self)
+
+    def __repr__(self) -> str:
+        """Return name and sizes in one line."""
+        rows, gone = self.retained, int((~self.keep).sum())
+        task = f"{self.num_classes} classes" if self.num_classes else "regression"
+        if count := self.label_columns:
+            task = f"{count} {'labels' if self.num_classes else 'targets'} per sample"
+        own = "" if self.own_tests is None else " and each peer's own"
+        lost = f", {gone} forgotten" if gone else ""
+        return validate.strip_control_chars(
+            f"PeerData({self.name}: {self.n} peers, {int(rows.sum())} samples "
+            f"({int(rows.min())} to {int(rows.max())} per peer{lost}), "
+            f"{len(self.test)} test samples{own}, {task})"
+        )
+
+    @classmethod
+    def load(
+        cls,
+        dataset: str | Dataset,
+        peers: int,
+        partition: str = "iid",
+        seed: int = 0,
+        *,
+        dataset_options: Mapping[str, Any] | None = None,
+        order: Sequence[str] | None = None,
+        **options: Any,
+    ) -> "PeerData":
+        """Load a dataset and partition it among peers.
+
+        Args:
+            dataset: A registered name, or a ``Dataset``.
+            peers: Number of peers N.
+            partition: A registered partition. Omit it if the dataset already assigns
+                samples to peers.
+            seed: Seed of the partition.
+            dataset_options: Options of a dataset given by name, e.g. ``root``.
+            order: If the dataset names its peers, these names in peer order; None sorts
+                them.
+            **options: Options of the partition, e.g. ``alpha`` for ``dirichlet``.
+
+        Returns:
+            The peers' data, with every source sample used at most once.
+
+        Raises:
+            InvalidArgumentError: If ``dataset_options`` is given with a ``Dataset``.
+        """
+        validate.integer(peers=peers, at_least=1)
+        validate.integer(seed=seed, at_least=0)
+        recipe = None
+        if isinstance(dataset, str):
+            recipe = {
+                "dataset": dataset,
+                "peers": peers,
+                "partition": partition,
+                "seed": seed,
+                "dataset_options": recipe_options(dataset, dataset_options or {}),
+                **options,
+            }
+            dataset = datasets.build(dataset, **(dataset_options or {}))
+        elif dataset_options:
+            raise InvalidArgumentError(
+                "dataset_options: must be empty for a dataset that is already loaded, "
+                f"got {validate.safe_repr(dict(dataset_options))}; give its name"
+            )
+        validate.of_type(Dataset, dataset=dataset)
+        data = cls._from_dataset(dataset, peers, partition, seed, options, recipe)
+        return data if order is None else data.arranged(order)
+
+    @classmethod
+    def _from_dataset(
+        cls,
+        dataset: Dataset,
+        peers: int,
+        partition: str,
+        seed: int,
+        options: Mapping[str, Any],
+        recipe: Mapping[str, Any] | None,
+    ) -> "PeerData":
+        """Partition a loaded dataset among peers; see ``load``."""
+        parts = samples_by_peer(dataset, peers, partition, seed, options)
+        origin = np.concatenate(parts)
+        index = torch.from_numpy(origin)
+        return cls(
+            store=TensorBatch(dataset.train.inputs[index], dataset.train.labels[index]),
+            offsets=_offsets_from_sizes([len(part) for part in parts]),
+            origin=origin,
+            test=dataset.test,
+            num_classes=dataset.num_classes,
+            name=dataset.name,
+            feature_bound=dataset.feature_bound,
+            norm_bound=dataset.norm_bound,
+            recipe=recipe,
+            condition=dataset.condition,
+            labels_counted=dataset.labels_counted,
+            classes=dataset.classes,
+            own_tests=split_test_set_by_peer(dataset, peers),
+            peer_names=dataset.peer_names,
+            texts=dataset.texts,
+            oldest=dataset.oldest,
+            test_owner=dataset.test_owner,
+            held_out=dataset.held_out,
+            preprocessing=dataset.preprocessing,
+        )
+
+    @classmethod
+    def from_tensors(
+        cls,
+        peers: Sequence[Rows] | Mapping[str, Rows],
+        test: Rows | Sequence[Rows] | None = None,
+        *,
+        tests: Sequence[Rows] | Mapping[str, Rows] | None = None,
+        num_classes: int | None = None,
+        classes: Sequence[Value] | None = None,
+        name: str = "tensors",
+        dtype: torch.dtype | None = None,
+        feature_bound: float | None = None,
+        norm_bound: float | None = None,
+        condition: Assumption | None = None,
+    ) -> "PeerData":
+        """Build from user-supplied samples, with one entry of any size per peer.
+
+        Args:
+            peers: For each peer, ``(inputs (n_i, ...), labels (n_i,))`` as tensors,
+                NumPy arrays, lists or pandas tables; a dict ``{"x": ..., "y": ...}`` of
+                them; or a dataset or ``DataLoader``, as in ``from_datasets``. May also
+                be a mapping from peer names to these. Integer and string labels are
+                classes; floating-point labels are regression targets. Labels ``(n_i,
+                K)`` are K binary classes if all are 0 or 1, else K targets. A peer
+                without samples only relays.
+            test: The shared test set, in the same format. None concatenates ``tests``.
+            tests: One local test set per peer.
+            num_classes: Number of classes; None infers it from the labels. State it if
+                a request may remove the last samples of a class, because the model's
+                size would otherwise reveal them. 0 treats integer labels as regression
+                targets.
+            classes: The labels in class order, e.g. ``("cat", "dog")`` or ``range(1,
+                4)``, or names for the labels 0..C-1. None infers them (see
+                ``data.labels``).
+            name: Name shown in reports.
+            dtype: ``torch.float32`` or ``torch.float64`` to convert floating-point
+                inputs and targets; None keeps their dtype.
+            feature_bound: Public bound on the absolute value of every feature, or None.
+                Derive it from what the features are (pixels, fractions), not from their
+                observed values.
+            norm_bound: Public bound on the norm of every sample, or None.
+            condition: The assumption needed if preprocessing used statistics of these
+                samples; see ``standardization_assumption`` in ``data.datasets``.
+
+        Returns:
+            The peers' data; ``origin`` numbers the samples in the order given.
+        """
+        if dtype is not None:
+            validate.one_of((torch.float32, torch.float64), dtype=dtype)
+        found = assemble_peer_data(
+            peers, test, tests, num_classes=num_classes, classes=classes, dtype=dtype
+        )
+        return cls(
+            **vars(found) | {"condition": condition or found.condition},
+            name=name,
+            feature_bound=feature_bound,
+            norm_bound=norm_bound,
+        )
+
+    @classmethod
+    def from_datasets(
+        cls,
+        peers: Sequence[Rows] | Mapping[str, Rows],
+        test: Rows | Sequence[Rows] | None = None,
+        **options: Any,
+    ) -> "PeerData":
+        """Build from one PyTorch or Hugging Face dataset, or one loader, per peer.
+
+        Every item is read once, in dataset order and with its transforms. Labels are
+        joined by class name if the datasets name their classes. A loader may select
+        fixed samples, and may pad its batches. This is equivalent to ``from_tensors``,
+        which also accepts these types.
+
+        Args:
+            peers: One dataset of ``(input, label)`` pairs or of dicts per peer, as a
+                list or by name.
+            test: The shared test set, or a list with one test set per peer.
+            **options: As in ``from_tensors``.
+
+        Returns:
+            The peers' data.
+
+        Example:
+            >>> from torch.utils.data import Subset, TensorDataset
+            >>> rows = TensorDataset(torch.zeros(6, 2), torch.tensor([0, 1] * 3))
+            >>> parts = [Subset(rows, [0, 1, 2]), Subset(rows, [3, 4])]
+            >>> PeerData.from_datasets(parts, test=Subset(rows, [5])).sizes
+            array([3, 2])
+        """
+        return cls.from_tensors(peers, test, **{"name": "datasets", **options})
+
+    @classmethod
+    def from_table(
+        cls,
+        table: Any,
+        label: str | int | Sequence[str | int],
+        *,
+        peer: str | int | None = None,
+        peers: int | None = None,
+        partition: str = "iid",
+        seed: int = 0,
+        test: Any = None,
+        partition_options: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> "PeerData":
+        """Build from a table with a named label column.
+
+        Numeric columns are standardized with the means and deviations of the test set.
+
+        Args:
+            table: A pandas DataFrame, or the path of a CSV or Parquet file.
+            label: Label column. Strings and integers are classes; other numbers are
+                regression targets. A list of columns gives several targets per row.
+            peer: Column with the owner of each row. Peers are numbered in the order of
+                their names, which are stored in ``peer_names``.
+            peers: Number of peers to partition among, if there is no such column.
+            partition: The registered partition to use in that case.
+            seed: Seed of the partition.
+            test: A second table, which no peer trains on; None holds out a test set.
+                Rows that name a peer also form that peer's local test set.
+            partition_options: Options of the partition, e.g. ``{"alpha": 0.5}``.
+            **options: Options of the dataset ``table``, e.g. ``features``, ``one_hot``,
+                ``text``, ``date``, ``missing``, ``statistics``, ``num_classes``
+                (``data.formats.labelled_table.table``).
+
+        Returns:
+            The peers' data. A stored run can reload it if it came from files.
+
+        Raises:
+            InvalidArgumentError: Unless exactly one of ``peer`` and ``peers`` is given.
+
+        Example:
+            >>> import pandas as pd
+            >>> table = pd.DataFrame({"age": [3, 5, 4, 6], "ill": [0, 1, 1, 0]})
+            >>> table["ward"] = ["north", "south", "south", "north"]
+            >>> PeerData.from_table(table, "ill", peer="ward", test=table).peer_names
+            ('north', 'south')
+        """
+        from dfl_unlearn.data.formats.labelled_table import load_table_dataset
+
+        if (peer is None) == (peers is None):
+            raise InvalidArgumentError(
+                "peer, peers: exactly one must be given, got "
+                f"{'neither' if peer is None else 'both'}; give the column with each "
+                "sample's owner, or the number of peers to partition them among"
+            )
+        dataset, fields = load_table_dataset(
+            table, label, peer=peer, test=test, **options
+        )
+        count = len(dataset.peer_names or ()) if peers is None else peers
+        validate.integer(peers=count, at_least=1)
+        split = dict(partition_options or {})
+        recipe = None
+        if fields is not None:
+            recipe = {
+                "dataset": "table",
+                "peers": count,
+                "partition": partition,
+                "seed": seed,
+                "dataset_options": fields,
+                **split,
+            }
+        return cls._from_dataset(dataset, count, partition, seed, split, recipe)
+
+    def with_features(
+        self,
+        extractor: str | Path | Callable[..., Any],
+        *,
+        public: Any = None,
+        **options: Any,
+    ) -> "PeerData":
+        """Replace the inputs by frozen features, for use with the model ``head``.
+
+        A linear head on features is convex, so unlearning in it can be certified. Every
+        certificate states the assumption about the extractor's training data.
+
+        Args:
+            extractor: ``random``, which needs no download; ``dinov2-small``,
+                ``all-MiniLM-L6-v2`` or any ``owner/model`` of the model hub;
+                ``timm/model``; ``torchvision/model``; a folder with such a model; or a
+                module or function that maps a batch of inputs, or a list of strings, to
+                features.
+            public: Inputs that belong to no peer, used for centring and whitening;
+                guarantees are conditional on their being public. None uses the test
+                set, unless it may belong to the peers.
+            **options: Fields of ``FeatureOptions``, e.g. ``pixels=98``,
+                ``device="cuda"``, ``saw="older_data"``, ``width=256``.
+
+        Returns:
+            The same peers, labels and sample indices. Each feature vector is float64,
+            has norm 1 and ends in a constant that acts as a bias.
+
+        Raises:
+            MissingDataError: If the extractor is found neither locally nor on the hub.
+            DataError: If it rejects the inputs, or mixes the samples of a batch.
+
+        Example:
+            >>> PeerData.load("digits", peers=4).with_features("random", width=99).store
+            TensorBatch(1438 samples of 100 float64)
+        """
+        from dfl_unlearn.data.extractors.with_features import (
+            make_feature_options,
+            replace_with_features,
+        )
+
+        own = extractor if callable(extractor) else None
+        asked = make_feature_options(extractor, options)
+        return replace_with_features(self, asked, own=own, public=public)
+
+    def dated(self, dates: Collection[Any]) -> "PeerData":
+        """Return the data with the creation dates of its samples.
+
+        ``with_features(..., saw="older_data")`` compares them with the publication date
+        of the weights.
+
+        Args:
+            dates: One per training sample, in any order: dates, datetimes, or strings
+                such as ``2025-03-31``.
+
+        Returns:
+            The same samples without a recipe, so a stored run must be given the data.
+
+        Raises:
+            InvalidArgumentError: If there is not one date per sample.
+        """
+        several = isinstance(dates, Collection) and not isinstance(dates, str)
+        if (count := len(dates) if several else 1) != len(self.store):
+            raise InvalidArgumentError(
+                f"dates: must be {len(self.store)}, one per training sample, got "
+                f"{count}; leave out those of the test set"
+            )
+        return replace(self, oldest=earliest_date(dates, "dates"), recipe=None)
+
+    @property
+    def n(self) -> int:
+        """Number of peers N."""
+        return len(self.offsets) - 1
+
+    @property
+    def label_columns(self) -> int:
+        """The number K of labels per sample if there are several, else 0."""
+        return self.store.label_columns
+
+    def input_radius(
+        self,
+        *,
+        bias: bool,
+        peer: int | None = None,
+        gone: NDArray[np.bool_] | None = None,
+    ) -> tuple[float, bool]:
+        """Return a bound on the norm of every input, as models receive it.
+
+        Args:
+            bias: Whether a 1 is appended to each input.
+            peer: Consider only this peer's samples; None considers all peers.
+            gone: Mask of samples to ignore, shape ``(R,)``; None ignores none.
+
+        Returns:
+            The bound, and whether it is public. A public bound follows from
+            ``norm_bound`` or ``feature_bound`` (plus a rounding tolerance), or from the
+            image dtype. Otherwise it is the largest sample norm, which reveals
+            information about the data.
+        """
+        public = squared_norm_bound(
+            self.store.inputs, self.feature_bound, self.norm_bound
+        )
+        if public is not None:
+            return math.sqrt(public + bias), True
+        rows = slice(None) if peer is None else self.rows(peer)
+        inputs = self.store.inputs[rows]
+        if gone is not None:
+            inputs = inputs[torch.from_numpy(~gone[rows])]
+        return math.sqrt(max_squared_norm(inputs) + bias), False
+
+    def classes_counted(self, gone: NDArray[np.bool_]) -> tuple[Assumption, ...]:
+        """Return the assumptions that a guarantee makes about the task and its classes.
+
+        Args:
+            gone: Mask of the forget set, shape ``(R,)``.
+
+        Returns:
+            A violated assumption if ``num_classes`` was inferred and would differ
+            without the forget set, which would change the model's outputs: a class
+            would vanish, or a regression become a classification. Otherwise ``()``.
+        """
+        if not self.labels_counted:
+            return ()
+        forgotten = self.store.labels[torch.from_numpy(gone)]
+        left = [
+            self.store.labels[torch.from_numpy(self.keep & ~gone)],
+            self.test.labels,
+        ]
+        left += [batch.labels for batch in self.own_tests or ()]
+        if not self.num_classes:
+            decides = decides_regression(forgotten, torch.cat(left))
+            return (inferred_task_assumption(violated=True),) if decides else ()
+        present = unique_labels(left)
+        none_vanishes = np.isin(forgotten.numpy(), present).all()
+        if none_vanishes or self._implies_same_classes(present):
+            return ()
+        return (
+            Assumption(
+                name="number of classes",
+                value="counted in the labels",
+                source="proven",
+                state="violated",
+                note="one class occurs only in the forget set, so the size of the "
+                "model reveals it; give num_classes with the data",
+            ),
+        )
+
+    def _implies_same_classes(self, present: NDArray[np.int64]) -> bool:
+        """Return whether these labels alone imply the same number of classes."""
+        if self.classes is not None:
+            return len(present) == self.num_classes
+        if not len(present) or infer_classes(present) is not None:
+            return False
+        return max(2, int(present[-1]) + 1) == self.num_classes
+
+    def class_of(self, label: Value) -> int:
+        """Return the index of a class.
+
+        Args:
+            label: Its original label. If the classes have names, an index also works.
+
+        Returns:
+            The index, in ``0 .. num_classes - 1``.
+
+        Raises:
+            InvalidArgumentError: If there is no such class.
+        """
+        known: Sequence[Value] = self.classes or range(self.num_classes)
+        if isinstance(label, int) and isinstance(next(iter(known), 0), str):
+            known = range(self.num_classes)
+        if isinstance(label, bool) or label not in known:
+            raise InvalidArgumentError(
+                f"class: must be one of {validate.safe_repr(tuple(known[:20]))}, got "
+                f"{validate.safe_repr(label)}; give the class as it appears in the "
+                "labels"
+            )
+        return known.index(label)
+
+    @cached_property
+    def sizes(self) -> NDArray[np.int64]:
+        """Stored samples per peer, including forgotten ones, shape ``(N,)``."""
+        return np.diff(self.offsets)
+
+    @cached_property
+    def keep(self) -> NDArray[np.bool_]:
+        """Mask of the retain set, shape ``(R,)``."""
+        if self.dropped is None:
+            return np.ones(len(self.store), dtype=np.bool_)
+        return ~self.dropped
+
+    @cached_property
+    def counted(self) -> NDArray[np.bool_]:
+        """Mask of the samples that count in their peer's divisor, shape ``(R,)``."""
+        return self.keep if self.vacated is None else self.keep | self.vacated
+
+    @cached_property
+    def retained(self) -> NDArray[np.int64]:
+        """Size of each peer's retain set, shape ``(N,)``."""
+        return self.count_by_peer(self.keep)
+
+    def count_by_peer(self, mask: NDArray[np.bool_]) -> NDArray[np.int64]:
+        """Count the marked samples of every peer.
+
+        Args:
+            mask: Shape ``(R,)``.
+
+        Returns:
+            Shape ``(N,)``.
+        """
+        return count_by_peer(mask, self.offsets)
+
+    @cached_property
+    def owner(self) -> NDArray[np.int64]:
+        """Owner of each sample, shape ``(R,)``."""
+        return np.repeat(np.arange(self.n, dtype=np.int64), self.sizes)
+
+    def rows(self, peer: int) -> slice:
+        """Return the slice of the store that belongs to a peer.
+
+        Args:
+            peer: Index in ``0 .. N-1``.
+
+        Returns:
+            The slice, including forgotten samples.
+        """
+        self.check_peer(peer)
+        return slice(int(self.offsets[peer]), int(self.offsets[peer + 1]))
+
+    def local(self, peer: int) -> TensorBatch:
+        """Return a peer's retain set.
+
+        Args:
+            peer: Index in ``0 .. N-1``.
+
+        Returns:
+            Its retained samples in order; empty if all are forgotten.
+        """
+        rows = self.rows(peer)
+        inputs, labels = self.store.inputs[rows], self.store.labels[rows]
+        if self.dropped is not None and self.dropped[rows].any():
+            keep = torch.from_numpy(self.keep[rows])
+            inputs, labels = inputs[keep], labels[keep]
+        return TensorBatch(inputs, labels)
+
+    def without(self, request: "ForgetRequest") -> "PeerData":
+        """Return the same store with a request's samples marked as forgotten.
+
+        Args:
+            request: The forget request; it is resolved and validated first.
+
+        Returns:
+            Data with the same offsets and indices, and an updated ``dropped``.
+        """
+        request = request.resolve(self)
+        mask = request.mask(self)
+        vacated = self.vacated
+        if request.normalization == "fixed":
+            vacated = mask if vacated is None else mask | vacated
+        return self._replace_unchecked(dropped=mask | ~self.keep, vacated=vacated)
+
+    def with_forgotten_replaced(self) -> "PeerData":
+        """Return the data with a retained sample in place of every forgotten one.
+
+        Training reads this copy. A weight of 0 would not keep a forgotten sample out of
+        the gradient if the module mixes the samples of a batch, or overflows on it. The
+        substitute is the peer's first retained sample, else the network's; zeros may
+        lie outside the module's domain.
+        """
+        if self.keep.all():
+            return self
+        if not self.keep.any():  # only peers that joined later have samples
+            parts = self.store.inputs, self.store.labels
+            return self._replace_unchecked(
+                store=TensorBatch(*map(torch.zeros_like, parts))
+            )
+        kept, rows = np.flatnonzero(self.keep), np.arange(len(self.store))
+        first = np.where(self.retained > 0, np.searchsorted(kept, self.offsets[:-1]), 0)
+        index = torch.from_numpy(np.where(self.keep, rows, kept[first][self.owner]))
+        inputs, labels = self.store.inputs.index_select(0, index), self.store.labels
+        return self._replace_unchecked(store=TensorBatch(inputs, labels[index]))
+
+    def _replace_unchecked(self, **changes: Any) -> "PeerData":
+        """Do what ``dataclasses.replace`` does, without validating every sample."""
+        found = object.__new__(type(self))
+        vars(found).update({f.name: getattr(self, f.name) for f in fields(self)})
+        vars(found).update(changes)
+        return found
+
+    def arranged(self, names: Sequence[str]) -> "PeerData":
+        """Reorder the peers to match the vertices of a topology.
+
+        Args:
+            names: Every peer's name, each once, e.g. the labels of a topology.
+
+        Returns:
+            The same data, in which peer i is the one named ``names[i]``.
+        """
+        return _reorder_peers(self, names)
+
+    def pooled(self) -> "PeerData":
+        """Return all samples at a single peer, with forgotten ones still marked."""
+        own = self.own_tests
+        if own is not None:
+            inputs = torch.cat([batch.inputs for batch in own])
+            own = (TensorBatch(inputs, torch.cat([batch.labels for batch in own])),)
+        return replace(
+            self,
+            offsets=_offsets_from_sizes([len(self.store)]),
+            own_tests=own,
+            peer_names=None,
+            test_owner=None,
+        )
+
+    def fingerprint(self) -> str:
+        """Return a SHA-256 of all samples, the forgotten masks and the extractor."""
+        digest = sha256(b"dfl-unlearn/peer-data/1")
+        arrays = [
+            self.store.inputs.numpy(),
+            self.store.labels.numpy(),
+            self.offsets,
+            ~self.keep,
+            self.counted,
+            self.test.inputs.numpy(),
+            self.test.labels.numpy(),
+        ]
+        for batch in self.own_tests or ():
+            arrays += [batch.inputs.numpy(), batch.labels.numpy()]
+        for array in arrays:
+            digest.update(f"|{array.dtype.str}{array.shape}|".encode())
+            digest.update(np.ascontiguousarray(array).data)
+        if self.extractor is not None:  # its assumption is part of the identity
+            known = self.extractor
+            digest.update(f"|{known.value}|{known.source}|{known.state}".encode())
+        return digest.hexdigest()
+
+    def check_peer(self, peer: int) -> None:
+        """Check that an index refers to a peer.
+
+        Args:
+            peer: Index to check.
+
+        Raises:
+            UnknownPeerError: If it is not in ``0 .. N-1``.
+        """
+        validate.integer(peer=peer)
+        if not 0 <= peer < self.n:
+            raise UnknownPeerError(
+                f"peer: must be in 0..{self.n - 1}, got {validate.safe_repr(peer)}; "
+                f"this network has {self.n} peers"
+            )
+
+
+def count_by_peer(
+    mask: NDArray[np.bool_], offsets: NDArray[np.int64]
+) -> NDArray[np.int64]:
+    """Return the number of marked samples between consecutive offsets."""
+    counts, held = np.zeros(len(offsets) - 1, np.int64), np.diff(offsets) > 0
+    counts[held] = np.add.reduceat(mask, offsets[:-1][held], dtype=np.int64)
+    return counts
+
+
+def _offsets_from_sizes(sizes: Sequence[int]) -> NDArray[np.int64]:
+    return np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
+
+
+def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
+    """Return the data with its peers reordered; see ``PeerData.arranged``."""
+    known = [_normalize_name(name) for name in data.peer_names or ()]
+    wanted = [_normalize_name(name) for name in names]
+    if sorted(known) != sorted(wanted):
+        other = sorted(set(known) ^ set(wanted)) or wanted
+        raise DataError(
+            "names: must be the peers' names, each once, got a difference in "
+            f"{validate.safe_repr(other[:10])}; use the same names in the data and the "
+            "topology"
+        )
+    place = {name: peer for peer, name in enumerate(known)}
+    order = [place[name] for name in wanted]
+    if order == sorted(order):
+        return data
+    rows = np.concatenate([np.arange(*data.offsets[peer : peer + 2]) for peer in order])
+    index = torch.from_numpy(rows)
+    own, recipe, owner = data.own_tests, data.recipe, data.test_owner
+    if owner is not None:
+        present = (owner >= 0) & (owner < data.n)  # others may join later
+        owner = np.where(present, np.argsort(order)[owner * present], owner)
+    if data.backdoor is not None:  # the recipe refers to the old peer order
+        recipe = None
+    return replace(
+        data,
+        store=TensorBatch(data.store.inputs[index], data.store.labels[index]),
+        offsets=np.concatenate([[0], np.cumsum(data.sizes[order])]).astype(np.int64),
+        origin=data.origin[rows],
+        dropped=None if data.dropped is None else data.dropped[rows],
+        vacated=None if data.vacated is None else data.vacated[rows],
+        own_tests=None if own is None else tuple(own[peer] for peer in order),
+        test_owner=owner,
+        peer_names=tuple((data.peer_names or ())[peer] for peer in order),
+        recipe=None if recipe is None else {**recipe, "order": list(names)},
+    )
+
+
+def count_matching_peer_names(data: PeerData, names: Sequence[str]) -> int:
+    """Return how many of the peers' names occur in ``names``."""
+    if data.peer_names is None:
+        return 0
+    return len(
+        set(map(_normalize_name, data.peer_names)) & set(map(_normalize_name, names))
+    )
+
+
+def _normalize_name(name: str) -> str:
+    return unicodedata.normalize("NFC", str(name)).strip()
+
+
+def check_data(data: PeerData) -> None:
+    """Validate the layout of the store and every sample."""
+    validate.of_type(TensorBatch, store=data.store, test=data.test)
+    validate.of_type(str, name=data.name)
+    validate.integer(num_classes=data.num_classes, at_least=0)
+    if data.num_classes == 1:
+        raise InvalidArgumentError(
+            "num_classes: must be 0 (regression) or >= 2, got 1; a task with one "
+            "class has nothing to learn"
+        )
+    rows = len(data.store)
+    _check_1d_array("offsets", data.offsets, np.int64, None)
+    _check_1d_array("origin", data.origin, np.int64, rows)
+    if data.dropped is not None:
+        _check_1d_array("dropped", data.dropped, np.bool_, rows)
+    if len(data.offsets) < 2 or data.offsets[0] != 0 or data.offsets[-1] != rows:
+        raise DataError(
+            f"offsets: must run from 0 to {rows} (the samples in the store) with one "
+            "entry more than there are peers, got "
+            f"{validate.safe_repr(data.offsets.tolist())}; build it with "
+            "PeerData.from_tensors"
+        )
+    if not rows or (np.diff(data.offsets) < 0).any():
+        raise DataError(
+            "offsets: must ascend and cover at least one sample, got "
+            f"{validate.safe_repr(data.offsets.tolist())}; build it with "
+            "PeerData.from_tensors"
+        )
+    if data.label_columns and data.num_classes > 2:
+        raise InvalidArgumentError(
+            "num_classes: must be 2 or 0 (regression) for several labels per sample, "
+            f"got {data.num_classes}; for one-hot labels give labels.argmax(1)"
+        )
+
+    def record(row: int) -> str:
+        peer = int(np.searchsorted(data.offsets, row, side="right")) - 1
+        return f"peer {peer}, sample {row - int(data.offsets[peer])}"
+
+    check_values(data.store, data.num_classes, "peers", record)
+    _check_test_set(data, "test", data.test)
+    _check_tuple_fields(data)
+    own = {f"tests[{i}]": each for i, each in enumerate(data.own_tests or ())}
+    check_samples_within_bounds(
+        {"store": data.store, "test": data.test, **own},
+        data.feature_bound,
+        data.norm_bound,
+    )
+
+
+def _check_test_set(data: PeerData, place: str, batch: TensorBatch) -> None:
+    """Validate a test set, whose inputs must have the shape of the peers' inputs."""
+    needed = tuple(data.store.inputs.shape[1:])
+    if batch.inputs.shape[1:] != needed:
+        raise DataError(
+            f"{place}: inputs must have the shape (samples, "
+            f"{', '.join(map(str, needed))}) like the peers', got "
+            f"{tuple(batch.inputs.shape)}; reshape them"
+        )
+    if batch.label_columns != data.label_columns:
+        raise DataError(
+            f"{place}: must have {data.label_columns or 1} labels per sample like the "
+            f"peers, got {batch.label_columns or 1}; give it the same label columns"
+        )
+    check_values(batch, data.num_classes, place, lambda row: f"{place}, sample {row}")
+
+
+def _check_tuple_fields(data: PeerData) -> None:
+    """Check the fields that have one entry per class or per peer."""
+    for name, held, needed in (
+        ("classes", data.classes, data.num_classes),
+        ("own_tests", data.own_tests, data.n),
+        ("peer_names", data.peer_names, data.n),
+    ):
+        if held is None:
+            continue
+        if not isinstance(held, tuple) or len(held) != needed:
+            raise DataError(
+                f"{name}: must be a tuple of {needed} entries, got "
+                f"{validate.safe_repr(held)}; build it with PeerData.from_tensors"
+            )
+    for i, batch in enumerate(data.own_tests or ()):
+        validate.of_type(TensorBatch, own_tests=batch)
+        _check_test_set(data, f"tests[{i}]", batch)
+
+
+def _check_1d_array(
+    name: str, array: object, dtype: type[np.generic], length: int | None
+) -> None:
+    if not isinstance(array, np.ndarray):
+        raise InvalidTypeError(
+            f"{name}: must be a NumPy array, got {type(array).__name__}; convert it"
+        )
+    if array.dtype != dtype or array.ndim != 1 or length not in (None, len(array)):
+        raise DataError(
+            f"{name}: must be {np.dtype(dtype).name} with shape "
+            f"({'N + 1' if length is None else length},), got {array.dtype} with shape "
+            f"{array.shape}; convert it"
+        )

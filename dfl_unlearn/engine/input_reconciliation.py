@@ -1,0 +1,140 @@
+"""Reconciliation of a user-supplied topology, dataset, model and configuration."""
+
+import logging
+from dataclasses import replace
+
+from torch import nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.float_labels import distinct_integer_targets, to_classification
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
+from dfl_unlearn.engine.config import SimulationConfig, trainers
+from dfl_unlearn.engine.trainers.least_squares import LeastSquares
+from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.models.as_model import treats_labels_as_classes
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.peer_departure import without_peer
+from dfl_unlearn.topology.peer_order import to_single_line
+from dfl_unlearn.topology.schedules import resolve_schedule
+from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
+
+_log = logging.getLogger(__name__)
+
+
+def topology_after_request(
+    topology: Topology, config: SimulationConfig, request: ForgetRequest
+) -> Topology:
+    """Return the topology after a request; unchanged unless the requester leaves."""
+    if not request.leaves:
+        return topology
+    if config.faults.unreliable or config.schedule is not None:
+        why = "faults" if config.faults.unreliable else "a schedule"
+        raise UnsupportedRequestError(
+            "departure: must be 'relay' for a time-varying topology, got 'leave' "
+            f"with {why}; use departure='relay', or train on a fixed topology"
+        )
+    return without_peer(topology, request.numbered(topology.labels).requester)
+
+
+def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, PeerData]:
+    """Match vertices to peers' data by name; unnamed vertices take the data's names."""
+    for peer in topology.left if topology.n == data.n else ():
+        if data.retained[peer]:
+            raise DataError(
+                f"data: must hold no samples of peer {peer}, which has left the "
+                f"network, got {data.retained[peer]}; use the data of outcome.as_run()"
+            )
+    names, labels = data.peer_names, topology.labels
+    if names is None or topology.n != data.n:
+        return topology, data
+    shared = count_matching_peer_names(data, labels)
+    if shared == data.n:
+        return topology, data.arranged(labels)
+    numbers = tuple(map(str, range(data.n)))
+    if labels == numbers:
+        shown = tuple(
+            validate.strip_control_chars(to_single_line(name)) for name in names
+        )
+        return replace(topology, labels=shown), data
+    if names == numbers:
+        return topology, data
+    if shared or set(map(str.casefold, names)) & set(map(str.casefold, labels)):
+        raise DataError(
+            "data: must use the same peer names as the topology, got "
+            f"{validate.safe_repr(sorted(set(names) - set(labels))[:10])} where the "
+            "topology has "
+            f"{validate.safe_repr(sorted(set(labels) - set(names))[:10])}; spell them "
+            "identically"
+        )
+    _log.warning(
+        "data: no peer name matches a vertex name, so they are paired by position, "
+        "%s with %s and so on; use identical names to pair them by name",
+        validate.safe_repr(names[0]),
+        validate.safe_repr(labels[0]),
+    )
+    return topology, data
+
+
+def float_labels_to_classes(
+    model: FlatModel | nn.Module | str, data: PeerData
+) -> PeerData:
+    """Convert float labels such as 0.0 and 1.0 to classes if the model classifies."""
+    values = distinct_integer_targets(data)
+    if len(values) < 2 or not treats_labels_as_classes(
+        model, data.store.inputs, values=values
+    ):
+        return data
+    _log.warning(
+        "labels: the floats %s are treated as classes, since the model is a classifier",
+        validate.safe_repr(values[:10]),
+    )
+    return to_classification(data)
+
+
+def bind_topology_schedule(
+    config: SimulationConfig, topology: Topology
+) -> SimulationConfig:
+    """Return the configuration with its schedule bound to the topology and seed."""
+    if config.schedule is None:
+        return config
+    return replace(
+        config, schedule=resolve_schedule(config.schedule, topology, config.seed)
+    )
+
+
+def check_topology_schedule(config: SimulationConfig, topology: Topology) -> None:
+    """Reject unusable schedules and warn of a mixing matrix unfit for the trainer."""
+    if topology.server and (config.faults or config.schedule is not None):
+        raise InvalidArgumentError(
+            "topology: must be peer-to-peer for "
+            f"{'faults' if config.faults else 'a schedule'}, got 'server'; use "
+            "'complete'"
+        )
+    schedule, trainer = (
+        resolve_schedule(config.schedule, topology, config.seed),
+        config.trainer,
+    )
+    if isinstance(schedule, ListedNetworks):
+        schedule.check_training(config.rounds)
+    schedule.at(0)
+    solves = isinstance(trainer, LeastSquares)
+    if solves or hasattr(trainer, "network") or trainer.form == "events":
+        return  # these trainers do not use the mixing matrix
+    name = trainers.find(trainer) or type(trainer).__name__
+    has_mass = config.faults and config.faults.weight_policy == "push_sum"
+    # Warnings, not errors: a custom trainer may correct for such weights.
+    if schedule.stochastic == "column" and not has_mass:
+        _log.warning(
+            "trainer: should be push-sum if the rows of the mixing matrix do not sum "
+            "to 1, as in a directed graph, got %s, whose models may grow or shrink "
+            "with their incoming edges; use trainer=PushSum()",
+            name,
+        )
+    if schedule.stochastic == "row" and trainer.form == "gradient_tracking":
+        _log.warning(
+            "trainer: should not rely on the peers' mean if the mixing matrix does "
+            "not preserve it, as in epidemic-local, got %s; use d-sgd or push-sum",
+            name,
+        )

@@ -1,0 +1,825 @@
+"""The result of training, which is the input of every unlearning protocol."""
+
+import hashlib
+import html
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import networkx as nx
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from dfl_unlearn._core import peer_names as naming
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.files.array_file import read_arrays
+from dfl_unlearn._moved import forward_moved_names
+from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.formats.tensor_conversion import Rows
+from dfl_unlearn.data.joined_peers import first_peers
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.preprocessing_assumptions import preprocessing_assumptions
+from dfl_unlearn.data.subsampled_test_set import (
+    describe_test_subset,
+    num_test_samples_used,
+    subsample_test_set,
+)
+from dfl_unlearn.engine.backend_inputs import EngineSetup
+from dfl_unlearn.engine.callbacks import Callback
+from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
+from dfl_unlearn.engine.events.communication_cost import (
+    Traffic,
+    count_traffic,
+    plan_rounds_from,
+)
+from dfl_unlearn.engine.events.scheduler import SentMessage
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.input_reconciliation import (
+    float_labels_to_classes,
+    match_peer_names,
+    topology_after_request,
+)
+from dfl_unlearn.engine.joins import UNDATED, Join, Stage, training_stages
+from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
+from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
+from dfl_unlearn.engine.messages.transport import Guard, Transport
+from dfl_unlearn.engine.personal_state import Personal, personalized_params
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.record.training_record import TrainingRecord
+from dfl_unlearn.engine.rejected_attempts import Refusals
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
+    History,
+    local_test_scores,
+)
+from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
+from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trainers.dsgd_assumptions import byzantine_assumptions
+from dfl_unlearn.engine.trainers.interface import trainer_mixing_topologies
+from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    NumericalError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.models.as_model import as_model
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.standalone_module import standalone_module
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import Topology, TopologySchedule
+from dfl_unlearn.topology.input_conversion import as_topology
+from dfl_unlearn.topology.schedules import schedules
+
+if TYPE_CHECKING:
+    from dfl_unlearn.unlearning.storage.erasure import Erasure
+
+_MOST = 5
+"""Maximum number of earlier requests or departed peers that are listed."""
+CONTINUED = "continued"
+"""Key in ``info`` of the number of requests that a join or training has followed."""
+IMPORTED = "imported"
+"""Key in ``info`` that marks imported models after they were trained further."""
+_REPLACED = "replaced"
+"""Key in ``info`` that marks models that were put in place of the trained ones."""
+
+_MIXED_AGAIN = Assumption(
+    name="no later exchange of models",
+    value="training went on, or a peer joined",
+    source="proven",
+    state="violated",
+    note="the guarantee covers what one peer held or saw, and later models depend on "
+    "those of several; use a joint scope before continuing",
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CarriedOut:
+    """A forget request that has been applied to a state.
+
+    Attributes:
+        request_id: The request's id.
+        round: The state's round when the request was made.
+        rows: Owner -> number of forgotten samples.
+        pending: Peer that left before receiving the corrected model -> norm of the
+            influence remaining in its model, or None if unknown.
+        attempt: Key of the attempt that applied the request, or "" if it had none.
+        certificate: Its certificate as issued; see ``TrainedRun.certificates``.
+    """
+
+    request_id: str
+    round: int
+    rows: Mapping[int, int]
+    pending: Mapping[int, float | None] = field(default_factory=dict)
+    attempt: str = ""
+    certificate: Certificate | None = field(default=None, compare=False, repr=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainedRun:
+    """A trained network of peers, as returned by ``simulate``.
+
+    Attributes:
+        topology: The communication graph.
+        data: The peers' local datasets.
+        model: The model, as a function of one peer's flat parameter vector.
+        config: The training configuration.
+        state: Every peer's parameters.
+        record: The training record; None for imported states, and after a request or a
+            join.
+        history: Metrics over the rounds, or None.
+        ledger: Privacy budget spent so far.
+        rng: The run's keyed random streams.
+        digest: SHA-256 of everything that a repeated run must reproduce.
+        folder: The run folder, or None.
+        info: Kernel, threads, versions and timing; informational only.
+        carried_out: Forget requests applied to this state, oldest first.
+        guard: Withholds messages during an attempt whose guarantee covers all messages.
+        ahead: Number of communication rounds without training, by which the network's
+            clock is ahead of ``state.round``.
+        personal: Local state of the peers besides their models, by peer and name, after
+            training or the last request; see ``engine.personal_state``.
+        refusals: Attempts that were rejected because of their forget set's contents.
+        keyed: Whether every attempt in the run's folder draws independent noise. False
+            for runs of version 0.1.0, whose attempts on one request share a noise
+            vector; such runs keep producing the results of that version.
+        joins: The peers that joined after training began, oldest first. ``topology``
+            and ``data`` include them.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> run.state.round, tuple(run.state.params.shape), run.score
+        (2, (4, 650), 'accuracy')
+    """
+
+    topology: Topology
+    data: PeerData
+    model: FlatModel
+    config: SimulationConfig
+    state: PeerState
+    record: TrainingRecord | None
+    history: History | None
+    ledger: PrivacyLedger
+    rng: RngTree
+    digest: str
+    folder: Path | None = None
+    info: Mapping[str, Any] = field(default_factory=dict)
+    carried_out: tuple[CarriedOut, ...] = ()
+    guard: Guard | None = None
+    ahead: int = 0
+    personal: Personal = field(default_factory=dict)
+    refusals: Refusals = field(default_factory=Refusals, compare=False)
+    keyed: bool = True
+    joins: tuple[Join, ...] = ()
+
+    @property
+    def score(self) -> Literal["accuracy", "mse", "loss"]:
+        """Name of the test metric; ``loss`` is used for language models."""
+        if self.data.num_classes:
+            return "accuracy"
+        return "loss" if self.model.reads_texts else "mse"
+
+    @property
+    def rising_score(self) -> str:
+        """Display name of the metric in ``history.accuracy``; higher is better."""
+        words = {"mse": "negative mean squared error", "loss": "negative mean loss"}
+        return words.get(self.score, "test accuracy")
+
+    @property
+    def curve_test_set(self) -> TensorBatch:
+        """The test samples of ``history.accuracy`` before the last round.
+
+        By default this is a subset of a large test set, evenly spaced by label; see
+        ``SimulationConfig.evaluate_rows``.
+        """
+        rows = self.info.get("arithmetic", {}).get(CURVE, self.config.evaluate_rows)
+        return subsample_test_set(self.data.test, self.data.n, rows)
+
+    @classmethod
+    def from_states(
+        cls,
+        topology: Topology | nx.Graph | NDArray[Any] | str | Path,
+        data: PeerData,
+        model: FlatModel | nn.Module | str,
+        states: Tensor | str | Path,
+        config: SimulationConfig | None = None,
+    ) -> "TrainedRun":
+        """Create a run from models that were trained elsewhere.
+
+        Such a run has no training record; protocols that need one raise an error.
+
+        Args:
+            topology: The communication graph, as ``simulate`` takes it.
+            data: The peers' local datasets.
+            model: The model, likewise.
+            states: One row of parameters per peer, shape ``(N, P)``; or a ``.npz`` or
+                ``.safetensors`` file with the one array ``params``, or a ``.npy``.
+            config: Settings for any further training; its seed determines all further
+                randomness.
+
+        Returns:
+            The run.
+
+        Raises:
+            InvalidArgumentError: If the shape does not match the topology and model.
+            NumericalError: If a row is not finite.
+        """
+        config = config if config is not None else SimulationConfig()
+        validate.of_type(PeerData, data=data)
+        validate.of_type(SimulationConfig, config=config)
+        topology, data = match_peer_names(as_topology(topology, n=data.n), data)
+        data = float_labels_to_classes(model, data)
+        model = as_model(model, data)
+        config = closed_form_if_ridge_head(config, model)
+        if isinstance(states, str | Path):
+            states = torch.from_numpy(read_arrays(states, names=("params",))["params"])
+        validate.of_type(Tensor, why="or the path of a file", states=states)
+        if not states.is_floating_point():
+            raise InvalidArgumentError(
+                f"states: must be float32 or float64, got {states.dtype}; convert them"
+            )
+        if tuple(states.shape) != (data.n, model.size) or topology.n != data.n:
+            raise InvalidArgumentError(
+                f"states: must have shape ({topology.n}, {model.size}) for "
+                f"{topology.n} peers, got {tuple(states.shape)} and data for {data.n} "
+                "peers; pass one row per peer"
+            )
+        bad = ~states.isfinite().all(dim=1)
+        if bool(bad.any()):
+            raise NumericalError(
+                "states: must be finite, got non-finite values at peer "
+                f"{int(bad.nonzero()[0])}"
+            )
+        state = PeerState(params=states.detach().to(config.torch_dtype, copy=True))
+        return cls(
+            topology=topology,
+            data=data,
+            model=model,
+            config=config,
+            state=state,
+            record=None,
+            history=None,
+            ledger=PrivacyLedger(config.privacy_budget),
+            rng=RngTree(config.seed),
+            digest=state_digest(state),
+        )
+
+    def train(
+        self,
+        rounds: int,
+        *,
+        execution: ExecutionConfig | None = None,
+        callbacks: Sequence[Callback] = (),
+    ) -> "TrainedRun":
+        """Train for more rounds.
+
+        The result equals a run that was planned with all rounds, if the learning rates
+        are the same. A schedule that has ended stays at its last rate. A run with a
+        folder is continued there, and ``resume`` completes an interrupted step.
+
+        Args:
+            rounds: Number of further rounds, >= 0.
+            execution: Settings that affect only speed and display.
+            callbacks: Called after each round; see ``engine.callbacks``.
+
+        Returns:
+            The run after these rounds, with the earlier history, ledger and requests.
+
+        Raises:
+            PrivacyBudgetExceededError: If private training cannot afford the rounds.
+            RefusedError: If the folder holds a later state than this run.
+            UnsupportedRequestError: For ``ridge-head``, which needs no rounds.
+
+        Example:
+            >>> from dfl_unlearn import PeerData, simulate
+            >>> data = PeerData.load("digits", peers=4)
+            >>> simulate("ring", data, "logistic", rounds=2).train(3).state.round
+            5
+        """
+        from dfl_unlearn.simulation.join_or_train_further import train_further
+
+        return train_further(self, rounds, execution=execution, callbacks=callbacks)
+
+    def join(
+        self,
+        samples: Rows,
+        neighbors: Iterable[int | str] | None = None,
+        *,
+        name: str | None = None,
+    ) -> "TrainedRun":
+        """Add a peer to the network.
+
+        The peer takes the next index and starts from the average of its neighbours'
+        models. All optimizer state restarts. A run with a folder is changed there, and
+        the folder stores the samples.
+
+        Args:
+            samples: The peer's samples, as one entry of ``PeerData.from_tensors``; for
+                a table, ``(DataFrame, labels)`` with the rows as they are. A batch
+                ``data.local(i)`` is used unchanged, so its data must have the same
+                classes and, for a table, the same ``statistics``.
+            neighbors: The peers it is linked to, by index or name; None with a server.
+            name: Its name in the topology.
+
+        Returns:
+            The run with the new peer, and the earlier history, ledger and requests.
+
+        Raises:
+            DataError: If the samples do not fit the run's shapes, classes or bounds.
+            RefusedError: If the folder holds a later state than this run.
+            TopologyError: If the topology is directed or its weights are asymmetric.
+            UnsupportedRequestError: If the run has faults or a schedule.
+
+        Example:
+            >>> from dfl_unlearn import PeerData, simulate
+            >>> data = PeerData.load("digits", peers=4)
+            >>> run = simulate("ring", data, "logistic", rounds=2)
+            >>> run.join(data.test, neighbors=[0, 2]).joins
+            (Join(peer 4, round 2, neighbors (0, 2)),)
+        """
+        from dfl_unlearn.simulation.join_or_train_further import join_peer
+
+        return join_peer(self, samples, neighbors=neighbors, name=name)
+
+    def module(self, peer: int | str) -> nn.Module:
+        """Return a copy of a peer's model as a PyTorch module, in evaluation mode.
+
+        It takes floating-point inputs of the run's dtype; divide uint8 images by 255.
+
+        Args:
+            peer: The peer's index or name; it must not have left.
+
+        Example:
+            >>> from dfl_unlearn import PeerData, simulate
+            >>> data = PeerData.load("digits", peers=4)
+            >>> run = simulate("ring", data, "logistic", rounds=2)
+            >>> tuple(run.module(0)(data.test.inputs[:5]).shape)
+            (5, 10)
+        """
+        params = personalized_params(self.state.params, self.personal)
+        return standalone_module(self.model, params[self.topology.member(peer)])
+
+    @property
+    def certificates(self) -> tuple[Certificate | None, ...]:
+        """The certificate of each applied request, as it holds for the present models.
+
+        Joins and training on the retain set are post-processing of all peers' models.
+        A guarantee for a single peer does not survive them, and becomes ``heuristic``.
+        """
+        followed = int(self.info.get(CONTINUED, 0))
+        return tuple(
+            _after_more_gossip(past.certificate) if k < followed else past.certificate
+            for k, past in enumerate(self.carried_out)
+        )
+
+    def stages(self) -> list[Stage]:
+        """Return the spans of training between joins, as retraining repeats them."""
+        rounds = self.config.rounds
+        return list(training_stages(self.topology, self.data, self.joins, rounds))
+
+    def during(self, stage: Stage) -> "TrainedRun":
+        """Return the run with one stage's topology and data, for retraining it."""
+        return replace(self, topology=stage.topology, data=stage.data, joins=())
+
+    def event_marks(self) -> list[tuple[int, str]]:
+        """Return the round and a label of every join and request, in order."""
+        labels, marks = self.topology.labels, []
+        for join in self.joins:
+            who = naming.format_peer(labels, join.peer)
+            marks.append((join.requests, 0, join.round, f"{who} joins"))
+        for k, past in enumerate(self.carried_out):
+            owners = [naming.format_peer(labels, i) for i in past.rows]
+            who = owners[0] if len(owners) == 1 else f"{len(owners)} peers"
+            marks.append((k, 1, past.round, f"unlearning at {who}"))
+        return [mark[2:] for mark in sorted(marks, key=lambda mark: mark[:2])]
+
+    @property
+    def history_is_current(self) -> bool:
+        """Whether ``history`` has an evaluation after the last request."""
+        if self.history is None or not len(last := self.history.final.rounds):
+            return False
+        return not self.carried_out or self.carried_out[-1].round < int(last[0])
+
+    def own_scores(self) -> NDArray[np.float64]:
+        """Return the score of each peer's model on that peer's local test set.
+
+        Returns:
+            Accuracies, or negative mean squared errors for regression, shape ``(N,)``.
+        """
+        return local_test_scores(self.model, self.state.params, self.data)
+
+    def replaced(self, **changes: Any) -> "TrainedRun":
+        """Return a copy with the given fields replaced.
+
+        Replacing the state drops the record, history, folder and digest of the training
+        that produced the old state.
+        """
+        if "state" in changes:
+            changes = {"record": None, "history": None, "folder": None, **changes}
+            changes.setdefault("digest", state_digest(changes["state"]))
+            changes.setdefault("info", {**self.info, _REPLACED: True})
+        return replace(self, **changes)
+
+    def resolved(self, request: ForgetRequest) -> ForgetRequest:
+        """Resolve a request's peer names to indices and its forget set to samples.
+
+        Args:
+            request: The forget request; peers may be given by their topology labels.
+
+        Returns:
+            The request in the form that protocols take; see ``ForgetRequest.resolve``.
+        """
+        return request.numbered(self.topology.labels).resolve(self.data)
+
+    def network_after(self, request: ForgetRequest) -> Topology:
+        """Return the topology after a request; unchanged unless the peer leaves.
+
+        Args:
+            request: The forget request; it is not applied.
+
+        Raises:
+            DisconnectedGraphError: If the graph would be disconnected; the message
+                names the components.
+            UnsupportedRequestError: If the peer is to leave a network with faults or a
+                schedule.
+        """
+        return topology_after_request(self.topology, self.config, request)
+
+    def conditions(
+        self, request: ForgetRequest, *, start: bool = True, steps: bool = True
+    ) -> tuple[Assumption, ...]:
+        """Return the assumptions that any protocol's guarantee for a request needs.
+
+        Args:
+            request: The resolved request.
+            start: Whether the guarantee depends on the initial parameters. One that
+                compares with the unique minimizer of a convex objective does not.
+            steps: Whether it depends on the gradients of individual steps. Retraining
+                does not, nor does noise that covers any clipped gradient.
+
+        Returns:
+            Assumptions on the origin of the features, their scale, the model's
+            constants and the number of classes, wherever these may depend on the forget
+            set; and whether an earlier attempt on these samples was rejected.
+        """
+        data, model, gone = self.data, self.model, request.mask(self.data)
+        of_model = model.condition if start else model.lasting_condition
+        of_steps = model.step_condition if steps else None
+        initial = first_peers(data, self.joins[0].peer) if self.joins else data
+        rows = len(initial.store)
+        classes = initial.classes_counted(gone[:rows])
+        if self.joins and not classes:  # an experiment counts those of all its peers
+            classes = data.classes_counted(gone)
+        dated = data.extractor is not None and data.extractor.source == "set"
+        known = (data.extractor, data.condition, of_model, of_steps, self.config.chosen)
+        return (
+            *(each for each in known if each is not None),
+            *(self.config.trusted if start else ()),
+            *byzantine_assumptions(self.config, self.topology.left),
+            *preprocessing_assumptions(data, gone, rows),
+            *classes,
+            *((UNDATED,) if dated and gone[rows:].any() else ()),
+            *self.refusals.conditions(np.flatnonzero(gone)),
+        )
+
+    @property
+    def untrained_model(self) -> FlatModel:
+        """The model, with initial parameters that do not result from this training.
+
+        For imported states the module's weights may be the trained ones, so they are
+        discarded.
+        """
+        return self.model.starting_from(None) if self.imported else self.model
+
+    @property
+    def imported(self) -> bool:
+        """Whether the models were trained elsewhere at first; see ``from_states``."""
+        return "arithmetic" not in self.info or bool(self.info.get(IMPORTED))
+
+    @property
+    def only_trained(self) -> bool:
+        """Whether the models are the result of the run's rounds and joins alone."""
+        if self.carried_out:  # a commit may keep the record
+            return False
+        # A join drops the record, and only post-processes the neighbours' models.
+        foreign = self.imported or self.info.get(_REPLACED)
+        return self.record is not None or bool(self.joins and not foreign)
+
+    @property
+    def averages_by_weights(self) -> bool:
+        """Whether gossip multiplies the entire models by the mixing matrix W."""
+        return self.model.mix_block is None and not self.config.local_layers
+
+    @property
+    def network_round(self) -> int:
+        """The network's clock; training round t is its round t + ``ahead``."""
+        return self.state.round + self.ahead
+
+    @property
+    def schedule(self) -> TopologySchedule:
+        """The topology of every round in the absence of faults."""
+        schedule = self.config.schedule
+        return self.topology if schedule is None else schedule
+
+    def faults(self) -> FaultRealization | None:
+        """Return the faults of every round, or None if the network is reliable.
+
+        They are identical for all runs with the same seed, fault plan and topology.
+        """
+        if not self.config.faults.unreliable:
+            return None
+        networks = trainer_mixing_topologies(self.config.trainer, self.schedule)
+        return FaultRealization.of(self.config.faults, networks, self.rng)
+
+    @property
+    def setup(self) -> EngineSetup:
+        """The setup that a backend needs to train this run from the first round."""
+        return EngineSetup(
+            schedule=self.schedule,
+            data=self.data,
+            model=self.model,
+            config=self.config,
+            rng=self.rng,
+        )
+
+    def traffic(self) -> Traffic:
+        """Return the cumulative communication cost of training, by round.
+
+        Messages and bytes are computed from the settings and seed, for the current
+        topology and as if no request had interrupted training. Nothing is sent to a
+        peer that is down. The messages of a forget request are counted in its own cost
+        instead, including those to such peers.
+
+        Example:
+            >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
+            >>> data = PeerData.load("gaussian-classes", peers=4, seed=0)
+            >>> run = simulate("ring", data, "logistic", SimulationConfig(rounds=3))
+            >>> run.traffic().messages.tolist()
+            [8, 16, 24]
+        """
+        return count_traffic(self._setups())
+
+    def _setups(self) -> list[tuple[EngineSetup, int, int]]:
+        """Return each stage's setup, first round and number of rounds until now."""
+        stages = training_stages(self.topology, self.data, self.joins, self.state.round)
+        return [(self.during(s).setup, s.first, s.last - s.first) for s in stages]
+
+    def messages(self) -> list[SentMessage]:
+        """Return every message that ``traffic`` counts, for an event-driven trainer.
+
+        Returns:
+            Named tuples in chronological order, suitable for ``pandas.DataFrame``.
+
+        Raises:
+            UnsupportedRequestError: If the trainer is synchronous.
+        """
+        if self.config.trainer.form != "events":
+            raise UnsupportedRequestError(
+                "trainer: must be event-driven for a list of messages, got "
+                f"{type(self.config.trainer).__name__}, which sends on all edges in "
+                "every round; use traffic()"
+            )
+        return [
+            sent
+            for setup, first, rounds in self._setups()
+            for period in plan_rounds_from(setup, first, rounds)
+            for sent in period.messages
+        ]
+
+    def transport(self) -> Transport:
+        """Return a transport over this topology, with an empty message log."""
+        draws = self.faults()
+        if draws is None:
+            return Transport(self.topology, self.requests, guard=self.guard)
+        return FaultyTransport(
+            self.topology,
+            self.requests,
+            guard=self.guard,
+            draws=draws,
+            clock=self.network_round,
+            patience=self.config.faults.patience,
+        )
+
+    @property
+    def requests(self) -> int:
+        """Number of forget requests that have been applied to this state."""
+        return int(self.info.get("requests", 0))
+
+    def save(self, path: str | Path) -> "TrainedRun":
+        """Save the run to a run folder; see ``simulation.folder.run_io.save_run``."""
+        from dfl_unlearn.simulation.folder.run_io import save_run
+
+        return save_run(self, path)
+
+    def erase(self, *, dry_run: bool = False) -> "Erasure":
+        """Erase what depends on the committed forget sets from the run's folder.
+
+        This deletes checkpoints, references, trials, evidence, histories, reports and
+        the extractor's feature cache, and writes ``erasure-receipt.txt``. It cannot be
+        undone. If it is interrupted, call it again. Afterwards, use ``load_run``: this
+        object still holds the old data.
+
+        Args:
+            dry_run: Only list what would be erased.
+
+        Returns:
+            The deleted and rewritten files, and the receipt.
+
+        Raises:
+            MissingInputError: If the run has no folder or no committed request.
+        """
+        from dfl_unlearn.unlearning.storage.erasure import erase_run
+
+        return erase_run(self, dry_run=dry_run)
+
+    def __str__(self) -> str:
+        """Summarize topology, data, model and training in a few lines."""
+        facts = summarize_run(self)
+        width = max(map(len, facts))
+        return "\n".join(f"{key:<{width}}  {text}" for key, text in facts.items())
+
+    def __repr__(self) -> str:
+        """Return the summary in one line."""
+        facts = summarize_run(self)
+        return f"TrainedRun({'; '.join(facts.values())})"
+
+    def _repr_html_(self) -> str:
+        """Return the summary as an HTML table for notebooks."""
+        facts = {**summarize_run(self), "digest": self.digest[:16]}
+        cells = "".join(
+            f"<tr><th>{key}</th><td>{html.escape(text)}</td></tr>"
+            for key, text in facts.items()
+        )
+        return f"<table>{cells}</table>"
+
+
+def state_digest(state: PeerState) -> str:
+    """Return the SHA-256 of a state's parameters alone."""
+    return hashlib.sha256(raw_bytes(state.params)).hexdigest()
+
+
+def _after_more_gossip(claim: Certificate | None) -> Certificate | None:
+    """Lower a certificate that covers the models or messages of only one peer."""
+    single = claim is not None and claim.scope in ("release", "view")
+    if claim is None or not single or claim.status not in CLAIMED:
+        return claim
+    return replace(
+        claim,
+        status="heuristic",
+        epsilon=None,
+        delta=None,
+        nominal_epsilon=claim.epsilon,
+        nominal_delta=claim.delta,
+        assumptions=(*claim.assumptions, _MIXED_AGAIN),
+        reasons=(*claim.reasons, f"{_MIXED_AGAIN.name}: violated"),
+    )
+
+
+def continuation_config(run: TrainedRun) -> SimulationConfig:
+    """Return the config for further training: the run's kernel and no record."""
+    recorded = run.info.get("arithmetic", {}).get("kernel")
+    config = with_auto_kernel_resolved(run.data, run.model, run.config, recorded)
+    return replace(config, record=RecordPlan(parts=frozenset()))
+
+
+def summarize_run(run: TrainedRun) -> dict[str, str]:
+    """Return one line of sanitized text per part of a run, without running its model.
+
+    The keys are ``network``, ``data``, ``model`` and ``training``, plus ``faults``,
+    ``joined``, ``forgotten`` and ``folder`` where they apply.
+    """
+    network, data = run.topology, run.data
+    links = "directed edges" if network.directed else "edges"
+    count = len(network.members) if network.server else network.graph.number_of_edges()
+    rounds = f"{run.state.round} round{'s' * (run.state.round != 1)}"
+    facts = {
+        "network": f"{network.name or 'custom graph'}, {len(network.members)} peers, "
+        f"{count:,} {links}",
+        "data": f"{data.name}, "
+        f"{_format_sample_counts(data.retained[network.members])}, "
+        f"{len(data.test):,} test samples",
+        "model": _format_model(run),
+        "training": f"{rounds}, seed {run.config.seed}{_format_score(run)}",
+    }
+    if (schedule := run.config.schedule) is not None:
+        name = schedules.find(schedule) or type(schedule).__name__
+        facts["network"] += f"; trained on the schedule {name}"
+    if network.left:
+        gone = [
+            naming.format_peer(network.labels, peer) for peer in network.left[:_MOST]
+        ]
+        more = len(network.left) - _MOST
+        facts["network"] += f", after {', '.join(gone)}"
+        facts["network"] += f" and {more} more left" if more > 0 else " left"
+    if data.classes is not None and not isinstance(data.classes[0], str):
+        facts["data"] += (
+            f"; classes 0 to {data.num_classes - 1} are the labels "
+            f"{validate.safe_repr(data.classes)}"
+        )
+    if run.model.replaced:
+        facts["model"] += f", {len(run.model.replaced)} batch normalizations replaced"
+    if part := describe_scored_test_samples(run):
+        facts["training"] += f", {part}"
+    if "faults" in run.info:
+        totals = run.info["faults"]["totals"].items()
+        facts["faults"] = ", ".join(f"{name} {count}" for name, count in totals)
+    if run.joins:
+        facts["joined"] = _format_joins(run)
+    if run.carried_out:
+        facts["forgotten"] = _format_requests(run)
+    if run.folder is not None:
+        facts["folder"] = str(run.folder)
+    return {key: validate.strip_control_chars(text) for key, text in facts.items()}
+
+
+def describe_events(run: TrainedRun) -> str:
+    """Describe the joins and applied requests of a run; empty if it has none."""
+    facts = summarize_run(run)
+    return "; ".join(
+        f"{key}: {facts[key]}" for key in ("joined", "forgotten") if key in facts
+    )
+
+
+def describe_scored_test_samples(run: TrainedRun) -> str:
+    """Describe the test samples behind the final scores; empty if all are used."""
+    rows = len(run.data.test)
+    if few := run.info.get("arithmetic", {}).get(ESTIMATED):
+        return f"estimated from {few} of {rows:,} test samples"
+    return describe_test_subset(rows, run.data.n, run.config.evaluate_rows)
+
+
+def describe_curve_test_samples(run: TrainedRun) -> str:
+    """Describe the test samples behind the training curve; empty if all are used."""
+    size, rows = run.info.get("arithmetic", {}).get(CURVE), len(run.data.test)
+    final = describe_scored_test_samples(run)
+    if size is None or run.config.evaluate_every >= run.state.round:
+        return final
+    last = num_test_samples_used(rows, run.data.n)
+    return (
+        f"measured on {size:,} of {rows:,} test samples, and the last round on "
+        f"{f'{last:,}' if final else 'all'}"
+    )
+
+
+def _format_sample_counts(rows: NDArray[np.int64]) -> str:
+    """Format the total number of samples and the range per peer."""
+    low, high = int(rows.min()), int(rows.max())
+    each = f"{low:,}" if low == high else f"{low:,} to {high:,}"
+    return f"{int(rows.sum()):,} samples ({each} per peer)"
+
+
+def _format_model(run: TrainedRun) -> str:
+    recipe = run.model.recipe or {}
+    name = str(recipe.get("use", "custom module"))
+    words = f"{name}, {run.model.size:,} parameters, {run.model.loss_label} loss"
+    if name == "linearized":
+        return f"{words}, network: {recipe['network']}"
+    if getattr(run.model, "start", None) is not None:
+        return f"{words}, user-supplied initial weights"
+    drawn = run.history is not None and not run.imported
+    return f"{words}, random initial weights" if drawn else words
+
+
+def _format_score(run: TrainedRun) -> str:
+    """Format the final score: the mean over peers and the worst peer."""
+    if run.history is None or not run.history_is_current:
+        return ""
+    last = run.history.final.accuracy[-1]
+    if not np.isfinite(last).all():
+        return ""
+    members = run.topology.members
+    worst = int(members[last[members].argmin()])
+    return (
+        f": {run.rising_score} {last.mean():.4f}, worst {last[worst]:.4f} at "
+        f"{naming.format_peer(run.topology.labels, worst)}"
+    )
+
+
+def _format_joins(run: TrainedRun) -> str:
+    told = [
+        f"{naming.format_peer(run.topology.labels, join.peer)} after round {join.round}"
+        for join in run.joins[:_MOST]
+    ]
+    more = len(run.joins) - _MOST
+    return ", ".join(told) + (f" and {more} more peers" if more > 0 else "")
+
+
+def _format_requests(run: TrainedRun) -> str:
+    told = [
+        f"{sum(past.rows.values()):,} samples ({past.request_id})"
+        for past in run.carried_out[:_MOST]
+    ]
+    more = len(run.carried_out) - _MOST
+    return ", ".join(told) + (f" and {more} more requests" if more > 0 else "")
+
+
+forward_moved_names(__name__)

@@ -1,0 +1,738 @@
+"""``evaluate``, and the frozen view of an outcome that metrics read.
+
+Predictions are computed in blocks of samples and cached up to ``CACHE_BYTES``. All
+metrics of a model thus share one pass over each set, even if they use a subset of it.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.peer_names import peer_labels
+from dfl_unlearn._core.progress import counted, phase
+from dfl_unlearn.data.batch import label_groups
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData, TensorBatch
+from dfl_unlearn.data.subsampled_test_set import (
+    num_test_samples_used,
+    subsample_test_set,
+)
+from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.personal_state import Personal, personalized_params
+from dfl_unlearn.engine.scoring.inference import BLOCK_ROWS, Predictor, row_blocks
+from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    MissingInputError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.evaluation.metrics import SETS, Metric, MetricInfo, SetName, info_of
+from dfl_unlearn.evaluation.metrics import metrics as registry
+from dfl_unlearn.evaluation.run_description import describe_replicate_settings
+from dfl_unlearn.evaluation.tables.metric_table import (
+    COLUMNS,
+    NETWORK,
+    WORLDS,
+    ResultsTable,
+    World,
+)
+from dfl_unlearn.evaluation.tables.row_schema import validate_row
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.contracts import Outcome, format_settings
+
+CACHE_BYTES = 2**30
+"""Cache limit of one view, for all its models; predictions beyond it are recomputed."""
+RETAIN_ROWS = 10_000
+"""Maximum number of retain samples evaluated; more are subsampled evenly."""
+
+_SHARED_BYTES = CACHE_BYTES // 8  # subsets of larger predictions are recomputed
+_QUIET_SECONDS = 5.0
+
+_ORDER = (*SETS, "")
+_NO_REFERENCE = (
+    "reference: must be the retrained run for a comparison with retraining, got None; "
+    "call unlearn(..., reference=True)"
+)
+
+Score = Callable[..., Tensor]
+Row = dict[str, Any]
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, eq=False)
+class Subset(TensorBatch):
+    """Samples of a larger batch, whose predictions are taken from that batch's."""
+
+    whole: TensorBatch
+    index: Tensor
+
+    @classmethod
+    def of(cls, batch: TensorBatch, index: Tensor) -> "Subset":
+        """Return the samples of a batch at the given positions."""
+        inputs, labels = batch.inputs[index], batch.labels[index]
+        if isinstance(batch, Subset):
+            return cls(inputs, labels, batch.whole, batch.index[index])
+        return cls(inputs, labels, batch, index)
+
+
+class Cache:
+    """A tensor cache with a size limit in bytes and no eviction."""
+
+    def __init__(self, limit: int = CACHE_BYTES) -> None:
+        """Create a cache of ``limit`` bytes; what does not fit is recomputed."""
+        self.free = limit
+        self.sets: dict[SetName, TensorBatch] = {}
+        self._kept: dict[tuple[object, ...], Tensor] = {}
+        self._common: set[tuple[object, ...]] = set()
+
+    def get(
+        self,
+        key: tuple[object, ...],
+        compute: Callable[[], Tensor],
+        *,
+        common: bool = False,
+    ) -> Tensor:
+        """Return the cached tensor of a key, or compute it. Do not modify it.
+
+        Args:
+            key: Cache key.
+            compute: Function that computes the tensor.
+            common: Whether it is the same for every protocol on this run and request.
+
+        Returns:
+            The tensor.
+        """
+        if key in self._kept:
+            return self._kept[key]
+        value = compute()
+        if value.nbytes <= self.free:
+            self.free -= value.nbytes
+            self._kept[key] = value
+            if common:
+                self._common.add(key)
+        return value
+
+    def keep_common(self) -> None:
+        """Drop the protocol-dependent entries before evaluating the next protocol."""
+        for key in self._kept.keys() - self._common:
+            self.free += self._kept.pop(key).nbytes
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class EvaluationView:
+    """The input of a metric: an outcome's models and data, with one model selected.
+
+    Attributes:
+        before: State of the original models, with the peers' pinned changes added.
+        after: State of the unlearned models, with pinned changes added.
+        reference: State of the retrained models, or None if there are none.
+        model: The model, a function of one row of the state.
+        data: The peers' data before the request, with earlier requests applied.
+        request: The resolved request.
+        topology: The communication graph.
+        outcome: The protocol's result.
+        holdout: Test samples, which no peer trained on.
+        world: Selects ``state``: ``before``, ``after`` or ``reference``.
+        peer: The only peer evaluated, or None for all peers; see ``only``.
+        cache: Cached predictions, shared with the views that ``at`` returns.
+
+    Example:
+        >>> from dfl_unlearn import EvaluationView, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(3), "retrain")
+        >>> tuple(EvaluationView.of(outcome).at("before").state.params.shape)
+        (4, 650)
+    """
+
+    before: PeerState
+    after: PeerState
+    reference: PeerState | None
+    model: FlatModel
+    data: PeerData
+    request: ForgetRequest
+    topology: Topology
+    outcome: Outcome
+    holdout: TensorBatch
+    world: World = "after"
+    peer: int | None = None
+    cache: Cache = field(default_factory=Cache, repr=False)
+
+    def __post_init__(self) -> None:
+        """Check that the states are of the same peers and model.
+
+        Raises:
+            InvalidArgumentError: If their shapes differ.
+        """
+        validate.one_of(WORLDS, world=self.world)
+        shape = (self.n, self.model.size)
+        for world, state in self._states().items():
+            if state is not None and tuple(state.params.shape) != shape:
+                raise InvalidArgumentError(
+                    f"{world}: params must have the shape {shape} (peers, parameters), "
+                    f"got {tuple(state.params.shape)}; compare states of one network"
+                )
+
+    @classmethod
+    def of(cls, outcome: Outcome) -> "EvaluationView":
+        """Return the view of an outcome, with the unlearned models selected."""
+        run = outcome.run
+        return cls(
+            before=_with_personalized_params(run.state, run.personal),
+            after=_with_personalized_params(outcome.state, outcome.personal),
+            reference=outcome.reference.state if outcome.reference else None,
+            model=run.model,
+            data=run.data,
+            request=outcome.request,
+            topology=run.topology,
+            outcome=outcome,
+            holdout=subsample_test_set(run.data.test, run.data.n),
+        )
+
+    @property
+    def n(self) -> int:
+        """Number N of evaluated peers."""
+        return self.data.n if self.peer is None else 1
+
+    @cached_property
+    def members(self) -> list[int]:
+        """Indices of the remaining peers; a departing peer is never counted."""
+        return self.outcome.topology.members.tolist() if self.peer is None else [0]
+
+    @property
+    def state(self) -> PeerState:
+        """The peers' state that ``world`` selects.
+
+        Raises:
+            MissingInputError: If the reference is selected and there is none.
+        """
+        state = self._states()[self.world]
+        if state is None:
+            raise MissingInputError(_NO_REFERENCE)
+        return state
+
+    def at(self, world: World) -> "EvaluationView":
+        """Return the view of the original, unlearned or retrained models.
+
+        Args:
+            world: ``before``, ``after`` or ``reference``; that the reference exists is
+                checked when its ``state`` is read.
+
+        Returns:
+            A view that shares this one's cache.
+        """
+        if world == self.world:
+            return self
+        if world not in self._cached_views:
+            self._cached_views[world] = replace(self, world=world)
+        return self._cached_views[world]
+
+    @cached_property
+    def _cached_views(self) -> dict[World, "EvaluationView"]:
+        return {}
+
+    def only(self, peer: int) -> "EvaluationView":
+        """Return the view of one peer's model, evaluated on the same samples.
+
+        Args:
+            peer: Index of the peer.
+
+        Returns:
+            A view with N = 1 and a separate cache.
+        """
+        self.data.check_peer(peer)
+
+        def alone(state: PeerState) -> PeerState:
+            return PeerState(params=state.params[peer : peer + 1], round=state.round)
+
+        return replace(
+            self,
+            before=alone(self.before),
+            after=alone(self.after),
+            reference=None if self.reference is None else alone(self.reference),
+            peer=peer,
+            cache=Cache(),
+        )
+
+    def rows(self, name: SetName) -> TensorBatch:
+        """Return the samples of a set; every peer is evaluated on all of them.
+
+        Args:
+            name: ``test``, ``retain`` or ``forget``. The retain set is that of all
+                peers. It is subsampled to ``RETAIN_ROWS`` evenly spaced samples of the
+                store, which preserves each peer's fraction, and to fewer with thousands
+                of peers (``data.sample``).
+
+        Returns:
+            At least one sample.
+
+        Raises:
+            MissingInputError: If the set is empty.
+        """
+        validate.one_of(SETS, name=name)
+        sets, store = self.cache.sets, self.data.store
+        if name != "test" and name not in sets:
+            index = torch.from_numpy(self._store_indices(name))
+            inputs = store.inputs.index_select(0, index)
+            sets[name] = TensorBatch(inputs, store.labels[index])
+        batch = self.holdout if name == "test" else sets[name]
+        if len(batch) == 0:
+            raise MissingInputError(
+                f"{name}: must have at least one sample to evaluate on, got none; add "
+                "test samples to the data, or leave the metric out"
+            )
+        return batch
+
+    def average(self, name: SetName, score: Score, *worlds: World) -> Tensor:
+        """Return each peer's mean score over the samples of a set.
+
+        Args:
+            name: The set.
+            score: Called with all peers' predictions on k samples for each of
+                ``worlds``, as ``(N, k, C)`` logits (``(N, k)`` for regression), and the
+                labels ``(k,)``; returns ``(N, k)``. It must not modify its arguments.
+            *worlds: The models to predict with; by default this view's ``world``.
+
+        Returns:
+            Mean over the samples, shape ``(N,)`` float64.
+        """
+        total = torch.zeros(self.n, dtype=torch.float64)
+        rows = 0
+        for batch, given in self.blocks(name, *worlds):
+            total += mean_over_labels(score(*given, batch.labels)).sum(1)
+            rows += len(batch)
+        return total / rows
+
+    def blocks(
+        self, name: SetName, *worlds: World
+    ) -> Iterator[tuple[TensorBatch, list[Tensor]]]:
+        """Yield the samples of a set in blocks, with all peers' predictions.
+
+        Args:
+            name: The set.
+            *worlds: The models to predict with; by default this view's ``world``.
+
+        Yields:
+            k samples and, for each of ``worlds``, the logits ``(N, k, C)`` (``(N, k)``
+            for regression). Do not modify them.
+        """
+        batch = self.rows(name)
+        views = [self.at(world) for world in worlds or (self.world,)]
+        blocks = list(row_blocks(len(batch), self.n, self._outputs))
+        for rows in counted(blocks, f"{name} set", "blocks"):
+            given = [view._predictions(name, batch, rows) for view in views]
+            if len(blocks) == 1:
+                yield batch, given
+            else:
+                yield TensorBatch(batch.inputs[rows], batch.labels[rows]), given
+
+    def predictions(self, batch: TensorBatch) -> Iterator[tuple[slice, Tensor]]:
+        """Yield all peers' predictions on any samples, in blocks.
+
+        Args:
+            batch: Any B samples. If they are one of the sets, or a ``Subset`` of one,
+                its cached predictions are used.
+
+        Yields:
+            The positions of k samples, and their logits ``(N, k, C)`` (``(N, k)`` for
+            regression). Do not modify them.
+        """
+        shared = self._shared_predictions(batch, slice(None))
+        for rows in row_blocks(len(batch), self.n, self._outputs):
+            if shared is None:
+                yield rows, self._predictor(batch.inputs[rows])
+            else:
+                yield rows, shared[:, rows]
+
+    def logits(self, batch: TensorBatch, peer: int) -> NDArray[np.float64]:
+        """Return one peer's outputs on a batch.
+
+        Args:
+            batch: Any B samples.
+            peer: Index of the peer.
+
+        Returns:
+            Shape ``(B, C)`` (``(B,)`` for regression).
+        """
+        one = slice(peer, peer + 1)
+        outputs = self._shared_predictions(batch, one)
+        if outputs is None:
+            outputs = Predictor(self.model, self.state.params[one])(batch.inputs)
+        found: NDArray[np.float64] = outputs[0].double().cpu().numpy()
+        return found
+
+    @torch.no_grad()
+    def losses(self, batch: TensorBatch) -> Tensor:
+        """Return the per-sample loss of every peer's model, without the L2 term.
+
+        Args:
+            batch: Any B samples.
+
+        Returns:
+            Data term of the loss, shape ``(N, B)`` float64.
+        """
+        model, params = self.model, self.state.params
+        out = torch.empty(self.n, len(batch), dtype=torch.float64)
+        if type(model) is FlatModel and model.loss_name != "custom":
+            for rows, found in self.predictions(batch):
+                labels = batch.labels[rows].repeat(self.n)
+                losses = model.losses_of(found.flatten(0, 1), labels)
+                out[:, rows] = losses.view(self.n, -1)
+            return out
+        for at in range(0, len(batch), BLOCK_ROWS):  # the loss needs the raw outputs
+            rows = slice(at, at + BLOCK_ROWS)
+            part = as_float_inputs(batch.inputs[rows], params.dtype), batch.labels[rows]
+            out[:, rows] = torch.stack([model.sample_losses(x, part) for x in params])
+        return out
+
+    @cached_property
+    def cached_as(self) -> World:
+        """The world in this view's cache keys: ``reference`` if it has equal models."""
+        other = self.reference
+        ours = self.state.params
+        equal = other and other.params.dtype == ours.dtype and other.params.equal(ours)
+        return "reference" if equal else self.world
+
+    @cached_property
+    def classes_gone(self) -> tuple[int, ...]:
+        """Classes that the request removes entirely from all peers; () if none."""
+        if not self.data.num_classes or self.data.label_columns:
+            return ()
+
+        def compute() -> Tensor:
+            labels = self.data.store.labels.numpy()
+            gone = self.request.mask(self.data)
+            left = labels[self.data.keep & ~gone]
+            return torch.from_numpy(np.setdiff1d(labels[gone], left))
+
+        return tuple(self.cache.get(("classes gone",), compute, common=True).tolist())
+
+    def test_rows(self, *, forgotten: bool) -> TensorBatch:
+        """Return the test samples of the unlearned classes, or of all others.
+
+        Args:
+            forgotten: If True, return those of ``classes_gone``; otherwise all others,
+                which is the entire test set if no class is unlearned entirely.
+
+        Returns:
+            At least one sample.
+
+        Raises:
+            MissingInputError: If there are none.
+        """
+        tests = self.rows("test")
+        gone = torch.isin(
+            label_groups(tests.labels),
+            torch.tensor(self.classes_gone, dtype=torch.int64),
+        )
+        index = torch.nonzero(gone == forgotten)[:, 0]
+        if len(index) == 0:
+            which = "an entirely unlearned class" if forgotten else "a retained class"
+            raise MissingInputError(
+                f"test: must have samples of {which}, got none; leave the metric out"
+            )
+        if len(index) == len(tests):
+            return tests
+        return Subset.of(tests, index)
+
+    def check_task(
+        self, metric: str, *, classes: bool, one_label: bool = False
+    ) -> None:
+        """Check that the task is classification or regression, as a metric needs.
+
+        Args:
+            metric: Name of the metric, for the error message.
+            classes: True if the metric needs classification, False for regression.
+            one_label: Whether it is undefined for several labels per sample.
+
+        Raises:
+            UnsupportedRequestError: If the labels are of the other kind.
+        """
+        if one_label and self.data.label_columns:
+            raise UnsupportedRequestError(
+                f"{metric}: needs one label per sample, got {self.data.label_columns}; "
+                "use an attack on the loss, such as mia-loss-auc"
+            )
+        if not classes and self.model.reads_texts:
+            raise UnsupportedRequestError(
+                f"{metric}: needs regression targets, got texts; use test-loss, "
+                "retain-loss and forget-loss"
+            )
+        if classes == (self.data.num_classes == 0):
+            words = ("class labels", "regression targets")
+            needed, got = words if classes else words[::-1]
+            raise UnsupportedRequestError(
+                f"{metric}: needs {needed}, got {got}; choose a metric of that task "
+                "(accuracies for classes, mean squared errors for numbers)"
+            )
+
+    @property
+    def _outputs(self) -> int:
+        """The number of predicted values per sample."""
+        return max(1, self.data.num_classes) * max(1, self.data.label_columns)
+
+    def _states(self) -> dict[World, PeerState | None]:
+        return {
+            "before": self.before,
+            "after": self.after,
+            "reference": self.reference,
+        }
+
+    def _store_indices(self, name: SetName) -> NDArray[np.int64]:
+        """Return the store indices of the retain or forget set."""
+        gone = self.request.mask(self.data)
+        if name == "forget":
+            return np.flatnonzero(gone)
+        kept = np.flatnonzero(self.data.keep & ~gone)
+        most = num_test_samples_used(RETAIN_ROWS, self.data.n)
+        if len(kept) > most:
+            kept = kept[np.arange(most) * len(kept) // most]
+        return kept
+
+    def _predictions(self, name: SetName, batch: TensorBatch, rows: slice) -> Tensor:
+        """Return all peers' outputs on a slice of a set, cached if they fit."""
+        return self.cache.get(
+            (self.cached_as, name, rows.start),
+            lambda: self._predictor(batch.inputs[rows]),
+            common=self.cached_as == "reference",
+        )
+
+    @cached_property
+    def _predictor(self) -> Predictor:
+        return Predictor(self.model, self.state.params)
+
+    def _shared_predictions(self, batch: TensorBatch, peers: slice) -> Tensor | None:
+        """Return the samples' part of their set's predictions; None without a set."""
+        whole = batch.whole if isinstance(batch, Subset) else batch
+        sets: dict[SetName, TensorBatch] = {**self.cache.sets, "test": self.holdout}
+        name = next((name for name, rows in sets.items() if rows is whole), None)
+        outputs = self.n * len(whole) * self._outputs
+        if name is None or outputs * self.state.params.itemsize > _SHARED_BYTES:
+            return None
+        found = torch.cat([given[0][peers] for _, given in self.blocks(name)], dim=1)
+        return found[:, batch.index] if isinstance(batch, Subset) else found
+
+
+def evaluate(
+    outcome: Outcome,
+    metrics: str | Iterable[str] = "default",
+    worlds: World | Iterable[World] = WORLDS,
+    *,
+    tell: Callable[[str], None] | None = None,
+    optional: Iterable[str] = (),
+) -> ResultsTable:
+    """Compute metrics of an outcome's original, unlearned and retrained models.
+
+    Args:
+        outcome: Result of ``unlearn``.
+        metrics: One or several registered names, or ``default``: every registered
+            metric that applies to the data and the outcome (comparisons with retraining
+            need ``unlearn(..., reference=True)``, accuracies need classes), except
+            those marked ``default=False`` because they fit attacks or train models.
+        worlds: One or several of ``before`` (original), ``after`` (unlearned) and
+            ``reference`` (retrained); the last is skipped if there is no reference.
+        tell: Called with a progress message between metrics, at most every five
+            seconds.
+        optional: Additional metrics, each skipped if it does not apply.
+
+    Returns:
+        One row per metric, model and peer, and one for the network (peer -1). For a
+        per-peer metric the latter is the mean over peers, or the maximum if the metric
+        declares so, as ``front-time`` does.
+
+    Raises:
+        MissingInputError: If a named metric lacks its reference or samples, or only the
+            reference was requested and there is none.
+        UnsupportedRequestError: If a named metric does not apply to the data.
+        InvalidArgumentError: If a name or a world is unknown, or a metric returns a
+            shape other than ``(N,)`` or ``()``.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, evaluate, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(3), "retrain")
+        >>> table = evaluate(outcome, "forget-accuracy", worlds=("before", "after"))
+        >>> len(table)  # two models, each with a row per peer and one for the network
+        10
+    """
+    return _evaluate_view(EvaluationView.of(outcome), metrics, worlds, tell, optional)
+
+
+def evaluate_outcomes(
+    outcomes: Iterable[Outcome],
+    metrics: str | Sequence[str] = "default",
+    *,
+    optional: Sequence[str] = (),
+) -> list[ResultsTable]:
+    """Return the result of ``evaluate`` for each outcome.
+
+    Consecutive outcomes with the same run, request and reference share the evaluation
+    of the original and retrained models.
+    """
+    tables, cache, last, outcomes = [], Cache(), None, list(outcomes)
+    with phase("evaluating", len(outcomes), unit="protocols") as progress:
+        for outcome in outcomes:
+            if last is not None and _share_run_and_request(last, outcome):
+                cache.keep_common()
+            else:
+                cache = Cache()
+            view, last = replace(EvaluationView.of(outcome), cache=cache), outcome
+            tables.append(_evaluate_view(view, metrics, WORLDS, None, optional))
+            progress.advance()
+    return tables
+
+
+def _share_run_and_request(one: Outcome, other: Outcome) -> bool:
+    """Return whether two outcomes share their run, reference and request."""
+    return (
+        one.run is other.run
+        and one.reference is other.reference
+        and one.request == other.request
+    )
+
+
+def _evaluate_view(
+    view: EvaluationView,
+    metrics: str | Iterable[str],
+    worlds: World | Iterable[World],
+    tell: Callable[[str], None] | None,
+    optional: Iterable[str],
+) -> ResultsTable:
+    outcome = view.outcome
+    asked: tuple[World, ...] = (
+        (worlds,) if isinstance(worlds, str) else tuple(dict.fromkeys(worlds))
+    )
+    for world in asked:
+        validate.one_of(WORLDS, worlds=world)
+    seen = tuple(w for w in asked if w != "reference" or view.reference is not None)
+    if asked and not seen:
+        raise MissingInputError(_NO_REFERENCE)
+    default = metrics == "default"
+    if default:
+        names = _default_metric_names()
+    else:
+        names = [metrics] if isinstance(metrics, str) else list(metrics)
+    needed = set() if default else set(names)
+    names += [name for name in optional if name not in names]
+    common, peers = _row_templates(view)
+    rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
+    # Group by set, so that the cache holds what the next metric needs.
+    ordered = sorted(names, key=lambda name: _ORDER.index(_metric_info(name).set))
+    views = [view.at(world) for world in seen]
+    told = time.monotonic()
+    with (
+        limited_threads(outcome.run.config.threads),
+        phase(f"metrics of {outcome.label}", len(ordered)) as progress,
+    ):
+        for k, name in enumerate(ordered, 1):
+            progress.done, progress.detail = k - 1, name
+            if tell is not None and time.monotonic() - told >= _QUIET_SECONDS:
+                tell(f"measuring {outcome.label}: {name}, {k} of {len(ordered)}")
+                told = time.monotonic()
+            try:
+                for each in views:
+                    rows[name] += _metric_rows(each, name, common, peers)
+            except (MissingInputError, UnsupportedRequestError) as reason:
+                if name in needed:
+                    raise
+                _log.info("left out: %s", reason)
+    return ResultsTable._from_validated(row for found in rows.values() for row in found)
+
+
+def _with_personalized_params(state: PeerState, personal: Personal) -> PeerState:
+    params = personalized_params(state.params, personal)
+    return state if params is state.params else replace(state, params=params)
+
+
+def _row_templates(view: EvaluationView) -> tuple[Row, list[Row]]:
+    """Return the columns shared by all rows of an outcome, and each peer's own."""
+    outcome, run = view.outcome, view.outcome.run
+    common: Row = {
+        **dict.fromkeys(COLUMNS),  # rows in column order validate faster
+        "case": run.folder.name if run.folder else "",
+        "protocol": outcome.label,
+        "request": view.request.request_id,
+        "peer": NETWORK,
+        "hop": NETWORK,
+        "seed": run.config.seed,
+        "settings": format_settings(outcome.protocol),
+        "run": describe_replicate_settings(run, view.request),
+    }
+    hops = [NETWORK] * view.n  # an empty request has no requester
+    if not view.request.is_nothing:
+        hops = view.topology.hops(view.request.requester).tolist()
+    names = peer_labels(view.topology.labels)
+    if not common["settings"]:
+        del common["settings"]
+    return common, [
+        {"peer": i, "hop": hops[i]} | ({"name": names[i]} if names[i] else {})
+        for i in view.members
+    ]
+
+
+def _metric_rows(
+    view: EvaluationView, name: str, common: Row, peers: list[Row]
+) -> list[Row]:
+    """Return one metric's table rows for a view: the network's, then each peer's."""
+    info = _metric_info(name)
+    if view.world not in info.worlds:
+        return []
+    if info.common and view.world != "after":
+        key = ("values", name, view.world)
+        values = view.cache.get(key, lambda: _compute_metric(view, name), common=True)
+    else:
+        values = _compute_metric(view, name)
+    counted = values[view.members] if values.ndim and len(peers) < view.n else values
+    row: Row = {
+        **common,
+        "world": view.world,
+        "round": view.state.round,
+        "set": info.set,
+        "metric": name,
+        "value": float(counted.max() if info.network == "max" else counted.mean()),
+        "unit": info.unit,
+    }
+    row = validate_row(row)  # the peers' rows differ only in built-in values
+    each = zip(peers, counted.tolist(), strict=True) if values.ndim else ()
+    return [row, *({**row, **peer, "value": value} for peer, value in each)]
+
+
+def _compute_metric(view: EvaluationView, name: str) -> Tensor:
+    metric: Metric = registry.get(name)
+    values = metric(view)
+    if not isinstance(values, Tensor) or values.shape not in ((), (view.n,)):
+        got = getattr(values, "shape", type(values).__name__)
+        raise InvalidArgumentError(
+            f"{name}: must return a tensor of shape () or ({view.n},), got {got}; one "
+            "value for the network, or one per peer"
+        )
+    return values.detach().double().contiguous()
+
+
+def _default_metric_names() -> list[str]:
+    """Return the default metrics: those of all models first, then by set and name."""
+
+    def key(name: str) -> tuple[bool, int, str]:
+        info = _metric_info(name)
+        return info.worlds != WORLDS, _ORDER.index(info.set), name
+
+    return sorted((n for n in registry.names() if _metric_info(n).default), key=key)
+
+
+def _metric_info(name: str) -> MetricInfo:
+    return info_of(registry.get(name))

@@ -1,0 +1,178 @@
+"""Summary of each metric: before and after unlearning, retrained, and worst peer."""
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.key_value_format import distinguishing_settings_by_group
+from dfl_unlearn.evaluation.tables.row_schema import ATTACKS, NETWORK, WORLDS
+
+_COUNTED = ("bytes", "messages", "gradients", "rounds")
+_BLOCK = ("case", "protocol", "request", "seed")
+_GROUP = (*_BLOCK, "metric", "set", "unit")
+_SAME = (*_GROUP, "world", "round", "peer", "settings", "run")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Summary:
+    """One metric on one set, over all peers; missing values are None.
+
+    Attributes:
+        case: Run or case the values come from, or "".
+        protocol: Registered name of the protocol.
+        request: Id of the request.
+        seed: Seed of the run.
+        metric: Registered name of the metric.
+        set: ``test``, ``retain``, ``forget`` or "".
+        unit: Unit of all values.
+        before: Network-level value before the request; the mean over peers for a
+            per-peer metric.
+        after: The same after the request.
+        reference: The same for the retrained reference.
+        worst: Value of the worst peer after the request. On the forget set this is the
+            peer farthest from its retrained reference (without a reference, the one
+            with the highest value). On other sets it is the lowest fraction, or the
+            highest value in any other unit.
+        worst_peer: Index of that peer.
+        spread: Standard deviation over the peers after the request.
+        note: Why values are withheld, or "".
+        settings: The settings that distinguish this protocol and run from others of the
+            same name in the table, or "".
+        worst_name: Name of the worst peer, if the topology has names.
+    """
+
+    case: str
+    protocol: str
+    request: str
+    seed: int
+    metric: str
+    set: str
+    unit: str
+    before: float | None
+    after: float | None
+    reference: float | None
+    worst: float | None
+    worst_peer: int | None
+    spread: float | None
+    note: str
+    settings: str = ""
+    worst_name: str = ""
+
+    @property
+    def title(self) -> str:
+        """Case, protocol, request and seed as a sanitized title."""
+        named = f"request {self.request}" if self.request else ""
+        protocol = f"{self.protocol} {self.settings}".strip()
+        parts = (self.case, protocol, named, f"seed {self.seed}")
+        return validate.strip_control_chars(", ".join(part for part in parts if part))
+
+    def texts(self) -> tuple[str, ...]:
+        """Return the formatted cells: name, set, five values, unit and note."""
+        worst = _format_value(self.worst, self.unit)
+        if self.worst is not None:
+            named = f" {self.worst_name}" if self.worst_name else ""
+            worst += validate.strip_control_chars(f" (peer {self.worst_peer}{named})")
+        return (
+            validate.strip_control_chars(self.metric),
+            validate.strip_control_chars(self.set),
+            _format_value(self.before, self.unit),
+            _format_value(self.after, self.unit),
+            _format_value(self.reference, self.unit),
+            worst,
+            _format_value(self.spread, self.unit),
+            validate.strip_control_chars(
+                f"{self.unit}; {self.note}" if self.note else self.unit
+            ),
+        )
+
+
+def summarize_rows(rows: Sequence[Mapping[str, Any]]) -> tuple[Summary, ...]:
+    """Summarize each metric and set of every case, protocol and request, in order.
+
+    Rows with different settings are kept apart. So are rows that differ only in their
+    value: the second such table is numbered (2).
+    """
+    short = {
+        column: distinguishing_settings_by_group(
+            (tuple(row[c] for c in _BLOCK), row.get(column, "")) for row in rows
+        )
+        for column in ("settings", "run")
+    }
+    seen: Counter[tuple[Any, ...]] = Counter()
+    groups: dict[tuple[Any, ...], list[Mapping[str, Any]]] = {}
+    for row in rows:
+        block = tuple(row[c] for c in _BLOCK)
+        words = [short[c][block, row.get(c, "")] for c in short]
+        same = tuple(row.get(c, "") for c in _SAME)
+        seen[same] += 1
+        if seen[same] > 1:
+            words.append(f"({seen[same]})")
+        key = (" ".join(filter(None, words)), *(row[c] for c in _GROUP))
+        groups.setdefault(key, []).append(row)
+    return tuple(_summarize_group(key, found) for key, found in groups.items())
+
+
+def _summarize_group(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Summary:
+    settings, case, protocol, request, seed, metric, over, unit = key
+    network = {
+        r["world"]: _finite_or_none(r["value"]) for r in rows if r["peer"] == NETWORK
+    }
+    peers: dict[str, dict[int, float]] = {world: {} for world in WORLDS}
+    names: dict[int, str] = {}
+    for row in rows:
+        if row["peer"] != NETWORK and math.isfinite(row["value"]):
+            peers[row["world"]][row["peer"]] = row["value"]
+            names[row["peer"]] = row.get("name", "")
+    reference = network.get("reference")
+    measured = any(value is not None for value in network.values())
+    withheld = metric.startswith(ATTACKS) and reference is None
+    worst = None if withheld else _worst_peer(peers, over, unit)
+    after = list(peers["after"].values())
+    return Summary(
+        case=case,
+        protocol=protocol,
+        request=request,
+        seed=seed,
+        metric=metric,
+        set=over,
+        unit=unit,
+        before=None if withheld else network.get("before"),
+        after=None if withheld else network.get("after"),
+        reference=reference,
+        worst=None if worst is None else peers["after"][worst],
+        worst_peer=worst,
+        spread=float(np.std(after)) if after and not withheld else None,
+        note="no reference" if withheld and measured else "",
+        settings=settings,
+        worst_name="" if worst is None else names[worst],
+    )
+
+
+def _worst_peer(peers: dict[str, dict[int, float]], over: str, unit: str) -> int | None:
+    """Return the worst peer after the request; ties go to the lowest index."""
+    after, reference = peers["after"], peers["reference"]
+    if not after:
+        return None
+    if over == "forget" and after.keys() <= reference.keys():
+        return max(sorted(after), key=lambda i: abs(after[i] - reference[i]))
+    lowest = unit == "fraction" and over != "forget"
+    return (min if lowest else max)(sorted(after), key=after.__getitem__)
+
+
+def _finite_or_none(value: float) -> float | None:
+    return value if math.isfinite(value) else None
+
+
+def _format_value(value: float | None, unit: str) -> str:
+    if value is None:
+        return "-"
+    if unit == "fraction":
+        return f"{value:.4f}"
+    if unit in _COUNTED:
+        return f"{value:,.0f}"
+    return f"{value:.4g}"

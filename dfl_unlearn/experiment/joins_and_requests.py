@@ -1,0 +1,119 @@
+"""The events of an experiment: joins, further training and committed requests."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.joined_peers import with_peer_samples
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.callbacks import Callback
+from dfl_unlearn.engine.input_reconciliation import (
+    bind_topology_schedule,
+    float_labels_to_classes,
+    topology_after_request,
+)
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.folder.format_version import JOINS
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import read_manifest
+from dfl_unlearn.simulation.join_or_train_further import (
+    check_trains_further,
+    topology_after_join,
+)
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.apply import unlearn
+from dfl_unlearn.unlearning.checks import check_before_training
+from dfl_unlearn.unlearning.contracts import label_of
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
+
+
+def check_events(
+    experiment: Experiment,
+    topology: Topology,
+    data: PeerData,
+    model: FlatModel,
+    everyone: PeerData,
+) -> tuple[Topology, PeerData]:
+    """Reject events that would fail; ``everyone`` includes the peers that join.
+
+    Returns:
+        The topology and data after all events.
+
+    Raises:
+        DflUnlearnError: The error of the first such event, with its position.
+    """
+    config = bind_topology_schedule(experiment.training, topology)
+    for k, event in enumerate(experiment.events):
+        try:
+            if event.train is not None:
+                check_trains_further(config)
+            elif event.join is not None:
+                peer, name = data.n, _name(everyone, data.n)
+                topology = topology_after_join(
+                    topology, config, event.join or None, name
+                )
+                data = with_peer_samples(
+                    data, everyone.local(peer), topology.labels[-1]
+                )
+            else:
+                assert event.forget is not None
+                assert event.unlearning is not None
+                request = (
+                    _named(event.forget, k).numbered(topology.labels).resolve(data)
+                )
+                inputs = event.unlearning, label_of(event.unlearning), topology, model
+                check_before_training(config, request, *inputs, data.num_classes)
+                topology = topology_after_request(topology, config, request)
+                data = data.without(request)
+        except DflUnlearnError as error:
+            error.args = (f"events.{k}: {error}",)
+            raise
+    return topology, data
+
+
+def apply_events(
+    experiment: Experiment,
+    run: TrainedRun,
+    everyone: Callable[[], PeerData],
+    callbacks: Sequence[Callback],
+    tell: Callable[[str], None],
+) -> TrainedRun:
+    """Apply the events that the run's folder does not hold yet."""
+    assert run.folder is not None
+    done = len(list(steps_taken(read_manifest(RunFolder(run.folder)))))
+    for k, event in list(enumerate(experiment.events))[done:]:
+        if event.train is not None:
+            tell(f"training for {event.train} more rounds")
+            execution = experiment.execution
+            run = run.train(event.train, execution=execution, callbacks=callbacks)
+        elif event.join is not None:
+            peer, data = run.data.n, float_labels_to_classes(run.model, everyone())
+            tell(f"peer {peer} joins after round {run.state.round}")
+            run = run.join(data.local(peer), event.join or None, name=_name(data, peer))
+        else:
+            assert event.forget is not None
+            assert event.unlearning is not None
+            request = _named(event.forget, k)
+            tell(f"unlearning {request.request_id} with {label_of(event.unlearning)}")
+            outcome = unlearn(run, request, event.unlearning, folder=run.folder)
+            run = commit_outcome(outcome)
+    return run
+
+
+def steps_taken(manifest: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the kind of every step that a stored run has begun after its training."""
+    yield from ("join" for _ in manifest.get(JOINS, ()))
+    yield from ("train" for _ in manifest.get("planned", ())[1:])
+    yield from ("forget" for _ in manifest["forgotten"])
+
+
+def _named(request: ForgetRequest, position: int) -> ForgetRequest:
+    return replace(request, request_id=request.request_id or f"event{position}")
+
+
+def _name(data: PeerData, peer: int) -> str | None:
+    return None if data.peer_names is None else data.peer_names[peer]

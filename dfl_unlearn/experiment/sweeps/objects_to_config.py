@@ -1,0 +1,237 @@
+"""Conversion of the Python objects in a sweep's base and axes to plain tables.
+
+Settings, requests and protocols become the tables that a file would hold. Graphs, data
+and models become references, and metrics become names; these objects are kept by key.
+"""
+
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import MISSING, fields, is_dataclass, replace
+from functools import partial
+from itertools import count
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from scipy.sparse import issparse
+from torch import nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.settings_serialization import settings_to_dicts
+from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.partition import partitions
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.config import trainers
+from dfl_unlearn.engine.failures.plan import fault_models
+from dfl_unlearn.errors import ConfigError, DflUnlearnError
+from dfl_unlearn.evaluation.metrics import MetricInfo, metrics
+from dfl_unlearn.experiment.in_memory_inputs import OBJECT, SECTIONS, object_key
+from dfl_unlearn.experiment.schema import RequestForm
+from dfl_unlearn.experiment.sweeps.axes import to_json_value
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.zoo import models
+from dfl_unlearn.registry import Registry
+from dfl_unlearn.topology.generators import topologies
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.input_conversion import as_topology
+from dfl_unlearn.topology.mixing import mixing_rules
+from dfl_unlearn.topology.schedules import schedules
+from dfl_unlearn.unlearning.arguments import as_protocol_instance
+from dfl_unlearn.unlearning.contracts import baselines, protocols, unlearners
+from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
+from dfl_unlearn.unlearning.single_model.interface import methods
+
+REGISTRIES: Mapping[str, Registry[Any]] = {
+    registry.kind: registry
+    for registry in (
+        *(topologies, mixing_rules, schedules, fault_models, trainers),
+        *(datasets, partitions, models, protocols, baselines, methods, metrics),
+    )
+}
+"""The registries in which a case may look up a user's code, by kind."""
+
+_GIVEN = "sweep-objects"  # the module of a metric that was passed as an object
+_TYPES: Mapping[str, tuple[type, ...]] = {
+    "topology": (Topology, nx.Graph, np.ndarray),
+    "data": (PeerData,),
+    "model": (FlatModel, nn.Module),
+}
+
+
+class ObjectTables:
+    """Converts values to tables, and collects in ``objects`` what those refer to."""
+
+    def __init__(self, objects: Mapping[str, Any]) -> None:
+        """Start with the objects of earlier conversions."""
+        self.objects = dict(objects)
+        self._names: dict[int, tuple[object, str]] = {}
+
+    def convert(self, keys: Sequence[str], value: Any) -> Any:
+        """Return the JSON form of a value at a path of an experiment.
+
+        Raises:
+            ConfigError: If the value cannot be stored or referred to.
+        """
+        if isinstance(value, Mapping):
+            return {str(k): self.convert((*keys, str(k)), v) for k, v in value.items()}
+        if len(keys) == 1 and keys[0] in SECTIONS:
+            return self._section(keys[0], value)
+        if isinstance(value, list | tuple):
+            return [self.convert((*keys, str(k)), v) for k, v in enumerate(value)]
+        if tuple(keys[:2]) == ("evaluation", "metrics") and callable(value):
+            return self._metric_name(value)
+        if keys[0] in ("forget", "unlearning") and len(keys) == 1:
+            single = isinstance(value, ForgetRequest) or hasattr(value, "unlearn")
+            return self.convert(keys, [value]) if single else to_json_value(value)
+        if isinstance(value, ForgetRequest):
+            return _request_table(value)
+        if keys[0] == "unlearning" and len(keys) == 2:
+            if isinstance(value, str):
+                return {"use": value}
+            if hasattr(value, "unlearn"):
+                return _protocol_table(value)
+        if is_dataclass(value) and not isinstance(value, type):
+            return _changed_settings(value)
+        return _plain_value(keys, value)
+
+    def _section(self, kind: str, value: Any) -> Any:
+        if isinstance(value, str | os.PathLike):
+            return {"use": os.fspath(value)}
+        if not isinstance(value, _TYPES[kind]) and not issparse(value):
+            return _plain_value((kind,), value)
+        if id(value) not in self._names:
+            held = as_topology(value) if kind == "topology" else value
+            names = _numbered(_display_name(value), "{} ({})")
+            name = next(n for n in names if object_key(kind, n) not in self.objects)
+            self.objects[object_key(kind, name)] = held
+            self._names[id(value)] = value, name
+        return {"use": OBJECT, "name": self._names[id(value)][1]}
+
+    def _metric_name(self, metric: Callable[..., Any]) -> str:
+        """Name a metric; it is computed only where it is named."""
+        if (name := metrics.find(metric)) is not None:
+            return name
+        if id(metric) not in self._names:
+            name = next(
+                name
+                for name in _numbered(_registered_name(metric), "{}-{}")
+                if object_key(metrics.kind, name) not in self.objects
+                and (name not in metrics or metrics.get(name).__module__ == _GIVEN)
+            )
+            entry = partial(metric)
+            vars(entry).update(
+                __module__=_GIVEN,
+                __qualname__=name,
+                __doc__=metric.__doc__,
+                info=replace(
+                    getattr(metric, "info", MetricInfo(unit="")), default=False
+                ),
+            )
+            self.objects[object_key(metrics.kind, name)] = entry
+            self._names[id(metric)] = metric, name
+        return self._names[id(metric)][1]
+
+
+def register_entries(objects: Mapping[str, Any]) -> None:
+    """Put those of the objects that belong in a registry there."""
+    for key, entry in objects.items():
+        kind, _, name = key.partition(" ")
+        if kind in REGISTRIES:
+            REGISTRIES[kind].names()  # discovery would find the name taken
+            REGISTRIES[kind].replace(name, entry)
+
+
+def _plain_value(keys: Sequence[str], value: Any) -> Any:
+    plain = to_json_value(value)
+    if callable(plain) or isinstance(plain, PeerData | nx.Graph | FlatModel):
+        raise ConfigError(
+            f"{validate.strip_control_chars('.'.join(keys))}: must be a name, a table "
+            f"or an object that simulate takes there, got {validate.safe_repr(value)}; "
+            "pass an instance, e.g. model=Net()"
+        )
+    return plain
+
+
+def _request_table(request: ForgetRequest) -> dict[str, Any]:
+    if request.is_nothing or (request.coalesced and not request.is_whole_peers):
+        raise ConfigError(
+            f"forget: must be a request of one of the constructors, got {request!r}; "
+            "for several owners use ForgetRequest.whole_peers or class_"
+        )
+    if request.items and request.fraction is not None:  # keep the drawn samples
+        request = replace(request, fraction=None, seed=0)
+    return _changed_settings(RequestForm.of(request))
+
+
+def _protocol_table(given: Any) -> dict[str, Any]:
+    """Return a protocol's table; an unregistered class is registered by its name."""
+    kind = given if isinstance(given, type) else type(given)
+    if not is_dataclass(kind):
+        raise ConfigError(
+            f"unlearning: must be a dataclass, got {kind.__name__}; add "
+            "@dataclass(frozen=True) above its definition"
+        )
+    if unlearners.find(kind) is None and methods.find(kind) is None:
+        own = kind.__module__, kind.__qualname__
+        for name in _numbered(_registered_name(kind), "{}-{}"):
+            known = unlearners.get(name) if name in unlearners else kind
+            if (known.__module__, known.__qualname__) == own:
+                (baselines if name in baselines else protocols).replace(name, kind)
+                break
+    protocol = as_protocol_instance(given)
+    table = {"use": unlearners.name_of(protocol), **_changed_settings(protocol)}
+    try:
+        protocol_of(form_of(protocol))
+    except DflUnlearnError as error:
+        raise ConfigError(
+            f"unlearning: the fields of {kind.__name__} must be numbers, strings or "
+            f"tuples of their declared types, got {error}; move other values out of "
+            "its fields"
+        ) from error
+    return table
+
+
+def _changed_settings(value: Any) -> dict[str, Any]:
+    """Return the table of a dataclass, without the fields that have their default."""
+
+    def to_tables(part: Any) -> Any:
+        return settings_to_dicts(
+            part,
+            (trainers, fault_models, schedules, methods),
+            entries=lambda one: {
+                f.name: getattr(one, f.name) for f in fields(one) if f.init
+            },
+            scalar=to_json_value,
+        )
+
+    table: dict[str, Any] = to_tables(value)
+    for each in fields(value):
+        made = each.default_factory
+        default = each.default if made is MISSING else made()
+        if each.init and repr(table[each.name]) == repr(to_tables(default)):
+            del table[each.name]
+    return table
+
+
+def _display_name(held: Any) -> str:
+    if isinstance(held, FlatModel):
+        held = (held.recipe or {}).get("use") or next(held.modules())[1]
+    if isinstance(held, nn.Module):
+        return type(held).__name__
+    name = held if isinstance(held, str) else getattr(held, "name", "")
+    unnamed = "data" if isinstance(held, PeerData) else "graph"
+    return validate.strip_control_chars(str(name or unnamed))
+
+
+def _registered_name(entry: object) -> str:
+    """Return a class's or function's name in lower case with hyphens."""
+    name = getattr(entry, "__name__", type(entry).__name__)
+    words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|[\W_]+", "-", name)
+    return words.strip("-").lower() or "custom"
+
+
+def _numbered(name: str, pattern: str) -> Iterator[str]:
+    yield name
+    yield from (pattern.format(name, k) for k in count(2))

@@ -1,0 +1,269 @@
+"""Further steps of a finished run: a peer joins, or training goes on.
+
+A run with a folder takes the step there, and any other in memory. Both give the same
+models, history, ledger and digest.
+"""
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.progress import phase, showing_progress
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
+from dfl_unlearn.data.joined_peers import encode_samples, with_peer_samples
+from dfl_unlearn.engine.callbacks import Callback, notify_callbacks
+from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
+from dfl_unlearn.engine.input_reconciliation import bind_topology_schedule
+from dfl_unlearn.engine.joins import Join
+from dfl_unlearn.engine.personal_state import without_curvature_statistics
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
+    recorded_numerics,
+    rows_to_history,
+)
+from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
+from dfl_unlearn.engine.trained_run import CONTINUED, IMPORTED, TrainedRun, state_digest
+from dfl_unlearn.engine.training.curvature_statistics import (
+    PREPARATION,
+    check_statistics_storable,
+)
+from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
+from dfl_unlearn.engine.training.loop import TrainingPlan, state_after_join, train
+from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
+from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
+from dfl_unlearn.errors import RefusedError, UnsupportedRequestError
+from dfl_unlearn.simulation.folder.commit_request import commit_join
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import with_this_platform
+from dfl_unlearn.simulation.folder.format_version import JOINS
+from dfl_unlearn.simulation.folder.joined_peers import write_join
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import (
+    config_to_dict,
+    read_manifest_and_state,
+    read_run,
+)
+from dfl_unlearn.simulation.folder.topology_and_history import append_round_metrics
+from dfl_unlearn.simulation.resuming import extend_in_folder
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.peer_arrival import with_peer
+from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
+
+_log = logging.getLogger(__name__)
+
+
+def train_further(
+    run: TrainedRun,
+    rounds: int,
+    *,
+    execution: ExecutionConfig | None = None,
+    callbacks: Sequence[Callback] = (),
+) -> TrainedRun:
+    """Train a run for more rounds; see ``TrainedRun.train``."""
+    validate.integer(rounds=rounds, at_least=0, at_most=MAX_ROUNDS - run.state.round)
+    execution = ExecutionConfig(progress=True) if execution is None else execution
+    validate.of_type(ExecutionConfig, execution=execution)
+    validate.of_type(Iterable, why="e.g. a list", callbacks=callbacks)
+    if rounds == 0:
+        return run
+    check_trains_further(run.config)
+    config = bind_topology_schedule(with_fixed_lr_schedule(run.config), run.topology)
+    config = replace(config, rounds=run.state.round + int(rounds))
+    if isinstance(config.schedule, ListedNetworks):
+        config.schedule.check_training(config.rounds)
+    plan = _plan(run, config, execution)
+    plan.check_memory(stored=run.folder is not None)
+    if (end := config.local.cosine_rounds) and end <= run.state.round:
+        _log.warning(
+            "rounds: the cosine schedule ended after round %d, so further rounds use "
+            "its last learning rate, %.3g; set cosine_rounds beyond the planned rounds",
+            end,
+            config.local.rate(end, config.rounds),
+        )
+    with showing_progress(execution.progress), phase("training"):
+        if run.folder is None:
+            trained = _train_in_memory(run, plan, callbacks)
+        else:
+            folder = RunFolder(run.folder)
+            with folder.locked():
+                manifest = _current_manifest(folder, run)
+                trained = extend_in_folder(folder, manifest, run, plan, callbacks)
+    notify_callbacks(callbacks, "on_end", trained)
+    return trained
+
+
+def join_peer(
+    run: TrainedRun,
+    samples: Any,
+    *,
+    neighbors: Iterable[int | str] | None,
+    name: str | None,
+) -> TrainedRun:
+    """Add a peer to a run; see ``TrainedRun.join``."""
+    topology = topology_after_join(run.topology, run.config, neighbors, name)
+    batch = encode_samples(run.data, samples)
+    data = with_peer_samples(run.data, batch, topology.labels[-1])
+    run.model.check_data(data.store.inputs, data.num_classes, data.store.labels)
+    solved = is_closed_form(run.config, 0)
+    join = Join(
+        round=0 if solved else run.state.round,
+        neighbors=tuple(sorted(topology.graph[run.topology.n])),
+        before=run.topology,
+        requests=len(run.carried_out),
+    )
+    # Rounds that a protocol has added count as training from now on.
+    config = with_fixed_lr_schedule(run.config)
+    config = replace(config, rounds=max(config.rounds, join.round))
+    state = state_after_join(run.state, join, run.model, config, run.rng)
+    rows = TrainingSnapshot.of(run, config).joined(state).rows
+    joined = replace(
+        run,
+        topology=topology,
+        data=data,
+        config=config,
+        state=state,
+        record=None,
+        history=rows_to_history(rows) if rows else None,
+        ledger=run.ledger.fork(),
+        digest=state_digest(state),
+        info={**run.info, **_noted(run)},
+        personal=without_curvature_statistics(run.personal),
+        joins=(*run.joins, join),
+    )
+    if solved:
+        joined = _solve_again(joined)
+    return joined if run.folder is None else _store_join(run, joined)
+
+
+def topology_after_join(
+    topology: Topology,
+    config: SimulationConfig,
+    neighbors: Iterable[int | str] | None,
+    name: str | None = None,
+) -> Topology:
+    """Return the topology with a new peer, if the settings allow a join."""
+    foreign = not config.local.known or not getattr(config.trainer, "goes_on", True)
+    for applies, got in (
+        (config.schedule is not None, "a schedule"),
+        (config.faults.unreliable, "faults"),
+        (foreign and bool(config.trusted), "external code, which holds the data"),
+        (foreign, "a trainer that cannot continue from given models"),
+    ):
+        if applies:
+            raise UnsupportedRequestError(
+                "run: must be trained by this package on a fixed, reliable topology "
+                f"for a peer to join, got {got}; train a new run with all peers"
+            )
+    return with_peer(topology, neighbors, name)
+
+
+def check_trains_further(config: SimulationConfig) -> None:
+    """Reject more rounds of a trainer that cannot continue from given models."""
+    if is_closed_form(config, 0):
+        raise UnsupportedRequestError(
+            "run: must be trained by gradients to train further, got ridge-head, which "
+            "is solved in closed form, also when a peer joins; leave this step out"
+        )
+    if not getattr(config.trainer, "goes_on", True):
+        raise UnsupportedRequestError(
+            "run: must have a trainer that continues from given models, got "
+            f"{type(config.trainer).__name__}; train a new run with more rounds"
+        )
+
+
+def _plan(
+    run: TrainedRun, config: SimulationConfig, execution: ExecutionConfig
+) -> TrainingPlan:
+    """Return the plan that continues a run with the arithmetic it began with."""
+    used = run.info.get("arithmetic")
+    arithmetic = {} if used is None else recorded_numerics(used)
+    inputs = run.topology, run.data, run.model, config
+    return TrainingPlan(*inputs, execution, arithmetic, run.joins)
+
+
+def _noted(run: TrainedRun) -> dict[str, Any]:
+    """Return the entries that any further step adds to a run's ``info``."""
+    noted = {CONTINUED: len(run.carried_out), IMPORTED: run.imported}
+    return {key: value for key, value in noted.items() if value}
+
+
+def _train_in_memory(
+    run: TrainedRun, plan: TrainingPlan, callbacks: Sequence[Callback]
+) -> TrainedRun:
+    config, first = plan.config, run.state.round
+    ledger, start = run.ledger.fork(), TrainingSnapshot.of(run, config)
+    spend_training_privacy_budget(
+        ledger, config.private, config.rounds - first, first=first
+    )
+    trained = train(
+        plan,
+        callbacks,
+        label="training",
+        rng=run.rng,
+        ledger=ledger,
+        start=start,
+        keeps_record=start.recorded is not None,
+        requests=[past.request_id for past in run.carried_out],
+        ahead=run.ahead,
+    )
+    return replace(
+        trained,
+        info={**run.info, **trained.info, **_noted(run)},
+        carried_out=run.carried_out,
+        personal=without_curvature_statistics(run.personal) or trained.personal,
+        refusals=run.refusals,
+        keyed=run.keyed,
+    )
+
+
+def _solve_again(run: TrainedRun) -> TrainedRun:
+    """Return a ``ridge-head`` run with the solution for all of its present samples."""
+    check_statistics_storable(run.model, run.data, run.config)
+    solved = train(_plan(run, run.config, ExecutionConfig()), label="training")
+    return replace(
+        run,
+        state=solved.state,
+        history=solved.history,
+        digest=state_digest(solved.state),
+        personal=solved.personal,
+        info={**run.info, PREPARATION: solved.info[PREPARATION]},
+    )
+
+
+def _current_manifest(folder: RunFolder, run: TrainedRun) -> Mapping[str, Any]:
+    """Return the manifest of a locked folder, which must still hold the run."""
+    if not folder.is_done:
+        raise RefusedError(
+            f"{folder.root}: must hold a finished run, got an interrupted one; "
+            f"complete it with resume({str(folder.root)!r})"
+        )
+    folder.remove_leftovers()
+    manifest, state = read_manifest_and_state(folder)
+    stored = state.round, state_digest(state), len(manifest.get("carried_out", ()))
+    if stored != (run.state.round, state_digest(run.state), len(run.carried_out)):
+        raise RefusedError(
+            f"{folder.root}: must hold this run, got a later state, after round "
+            f"{state.round}; continue the run that load_run returns, or this one in "
+            "memory: run.replaced(folder=None)"
+        )
+    return manifest
+
+
+def _store_join(run: TrainedRun, joined: TrainedRun) -> TrainedRun:
+    assert run.folder is not None
+    folder = RunFolder(run.folder)
+    with folder.locked():
+        manifest = _current_manifest(folder, run)
+        entry = write_join(folder, joined.joins[-1], joined.topology, joined.data)
+        after = {
+            **manifest,
+            JOINS: [*manifest.get(JOINS, ()), entry],
+            "training": config_to_dict(joined.config),
+            "info": with_this_platform(manifest["info"]) | _noted(run),
+        }
+        if cost := joined.info.get(PREPARATION):
+            after["info"][PREPARATION] = cost
+        commit_join(folder, manifest, after, joined.state, joined.personal)
+        if is_closed_form(joined.config, 0) and joined.history is not None:
+            append_round_metrics(folder, joined.history, again=True)
+    return read_run(folder.root, data=joined.data, model=joined.model)

@@ -1,0 +1,293 @@
+"""Base variant of ``at-peer``: run the method at the owners, then gossip.
+
+Only the owners' models are corrected; subclasses propagate the correction in
+``propagate_result`` or ``after_round``. All communication goes through ``Transport``.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.personal_state import Personal, personalized_params
+from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.contracts import Cost, Outcome
+from dfl_unlearn.unlearning.protocols.at_peer.certificate import certificate_in_network
+from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
+from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_trainer_resumable,
+)
+from dfl_unlearn.unlearning.requests.correction_dilution import (
+    carry_round,
+    check_plain_mixing_averages,
+    forgotten_rows,
+    gossip_once,
+    mean_losses,
+)
+from dfl_unlearn.unlearning.single_model.build_task import local_task
+from dfl_unlearn.unlearning.single_model.interface import (
+    LocalOutcome,
+    LocalTask,
+    UnlearningMethod,
+    check_model,
+    check_task,
+    kinds_of,
+    methods,
+    only,
+    uses_of,
+)
+
+
+@dataclass(kw_only=True, eq=False)
+class CorrectedState:
+    """State of all peers before gossip resumes; variants modify it in place.
+
+    ``params``, shape ``(N, P)``, is shared and ``personal`` is not. ``cost`` sums all
+    peers' methods, and ``notes`` say what was disclosed to whom.
+    """
+
+    run: TrainedRun
+    request: ForgetRequest
+    rng: RngTree
+    transport: Transport
+    params: Tensor
+    personal: dict[int, Mapping[str, Tensor]]
+    cost: Cost = field(default_factory=Cost)
+    notes: tuple[str, ...] = ()
+
+    def take(self, results: Mapping[int, LocalOutcome]) -> None:
+        """Apply the peers' local results and log their work on the clock."""
+        for peer, result in results.items():
+            self.params[peer] = result.params
+            self.personal.pop(peer, None)  # replaced by the method's saved state
+            if result.personal:
+                self.personal[peer] = result.personal
+            self.cost += result.cost
+        peers = np.array(sorted(results), dtype=np.int64)
+        if peers.size:
+            samples = [results[int(i)].cost.gradient_evaluations for i in peers]
+            self.transport.work(np.array(samples, dtype=np.float64), peers)
+
+
+class RequesterVariant:
+    """``reentry="requester"``: the method runs at the owners, and gossip follows.
+
+    Attributes:
+        violates: Names and values of the method's assumptions that the variant breaks.
+        corrects_once: Whether only gossip follows the correction.
+    """
+
+    violates: tuple[tuple[str, str], ...] = ()
+    corrects_once = True
+
+    def __init__(self, protocol: AtPeerFields) -> None:
+        """Store the hyperparameters."""
+        self.protocol = protocol
+
+    @property
+    def neighbours_method(self) -> UnlearningMethod[TensorBatch]:
+        """The method run by peers other than the owners, if they run one."""
+        return self.protocol.owners_method
+
+    @property
+    def kinds(self) -> frozenset[ForgetKind]:
+        """The supported request kinds."""
+        return kinds_of(self.protocol.method)
+
+    @property
+    def needs(self) -> frozenset[RecordPart]:
+        """Parts of the training record that the methods need."""
+        parts: frozenset[RecordPart] = frozenset()
+        for method in (self.protocol.method, self.neighbours_method):
+            parts |= getattr(method, "needs", frozenset())
+        return parts
+
+    @property
+    def claim(self) -> Literal["exact", "certified"] | None:
+        """The strongest possible certificate status."""
+        return getattr(self.protocol.method, "claim", None)
+
+    def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
+        """Return all of ``needs`` if every owner saved it in an earlier request."""
+        keeps: frozenset[str] = getattr(self.protocol.method, "keeps", frozenset())
+        has = [keeps <= set(run.personal.get(peer, {})) for peer in request.peers]
+        return self.needs if keeps and all(has) else frozenset()
+
+    def check_fields(self) -> None:
+        """Reject hyperparameters that this variant does not support."""
+
+    def check_model(self, model: FlatModel, num_classes: int) -> None:
+        """Reject a model that the method cannot use."""
+        check_model(self.protocol.method, model, num_classes)
+
+    def check_training(self, config: SimulationConfig) -> None:
+        """Reject further training rounds if the trainer cannot resume."""
+        if self.protocol.gossip_rounds and self.protocol.gossip_after == "train":
+            check_trainer_resumable(config, "gossip_after='train'")
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Raise if an owner lacks something that the method needs."""
+        if self.protocol.gossip_rounds and self.protocol.gossip_after == "mix":
+            check_plain_mixing_averages(run)
+        protocol = self.protocol
+        self.check_model(run.model, run.data.num_classes)
+        for peer in request.peers:
+            task = local_task(run, request, peer, budget=protocol.budget)
+            check_task(protocol.method, only(task, uses_of(protocol.method)))
+
+    def propagate_result(self, start: CorrectedState) -> None:
+        """Propagate the owners' results before the first gossip round."""
+
+    def after_round(
+        self,
+        state: PeerState,
+        run: TrainedRun,
+        request: ForgetRequest,
+        rng: RngTree,
+        number: int,
+    ) -> tuple[PeerState, Cost]:
+        """Run the variant's per-round step; return the new state and its cost."""
+        return state, Cost()
+
+    def round_notes(self, cost: Cost) -> tuple[str, ...]:
+        """Summarize what ``after_round`` did over all rounds."""
+        return ()
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Run the method and the subsequent gossip rounds."""
+        protocol, transport = self.protocol, run.transport()
+        results = {}
+        for peer in request.peers:
+            task = local_task(
+                run, request, peer, budget=protocol.budget, ledger=run.ledger
+            )
+            results[peer] = run_local_method(protocol.owners_method, task, rng)
+        start = CorrectedState(
+            run=run,
+            request=request,
+            rng=rng,
+            transport=transport,
+            params=run.state.params.clone(),
+            personal=dict(run.personal),
+        )
+        start.take(results)
+        self.propagate_result(start)
+        data = run.data.without(request)
+        state = PeerState(params=start.params, round=run.state.round)
+        cost, repeated = start.cost, Cost()
+        trace: Mapping[str, NDArray[np.float64]] = {}
+        if protocol.gossip_rounds:
+            mixes = protocol.gossip_after == "mix" and self.corrects_once
+            watch = CorrectionTracker(
+                run, request, start.params, start.personal, mixes=mixes
+            )
+            with recovery_by_round(run, data, watch.in_use(state)) as record:
+                for number in range(protocol.gossip_rounds):
+                    carry_round(
+                        run, data, transport, protocol.gossip_after, state=state
+                    )
+                    state, gradients = gossip_once(
+                        run, data, state, protocol.gossip_after
+                    )
+                    state, more = self.after_round(state, run, request, rng, number)
+                    cost += Cost(sample_gradients=gradients) + more
+                    repeated += more
+                    watch.add(state)
+                    record(watch.in_use(state))
+            trace = watch.trace()
+        if protocol.gossip_after == "train":
+            cost += Cost(rounds=protocol.gossip_rounds)
+        first = results[request.requester]
+        certificates = [each.certificate for each in results.values()]
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=protocol,
+            state=state,
+            certificate=certificate_in_network(
+                run, request, certificates, self.violates, start.notes
+            ),
+            cost=cost,
+            ledger=run.ledger,
+            messages=transport.log,
+            trace={**first.trace, **trace},
+            info=first.info,
+            notes=first.notes + start.notes + self.round_notes(repeated),
+            personal=start.personal,
+            evidence=first.evidence,
+        )
+
+
+def run_local_method(
+    method: UnlearningMethod[TensorBatch], task: LocalTask[TensorBatch], rng: RngTree
+) -> LocalOutcome:
+    """Run a method with access only to the task parts that it declares."""
+    outcome = method.unlearn(only(task, uses_of(method)), rng)
+    if outcome.params.shape != task.params.shape:
+        raise UnsupportedRequestError(
+            f"method: must keep the model's {task.params.numel()} parameters in a "
+            f"network, got {outcome.params.numel()} from {methods.name_of(method)}; "
+            "peers could not average their models: use it on a single model"
+        )
+    return outcome
+
+
+class CorrectionTracker:
+    """Metrics of the rounds after a correction; visible only to the simulator."""
+
+    def __init__(
+        self,
+        run: TrainedRun,
+        request: ForgetRequest,
+        params: Tensor,
+        personal: Personal,
+        *,
+        mixes: bool,
+    ) -> None:
+        """Record the initial metrics; ``mixes`` means that rounds only average."""
+        self._model, self._personal, self._mixes = run.model, personal, mixes
+        self._changes: list[NDArray[np.float64]] = []
+        self._losses: list[NDArray[np.float64]] = []
+        self._forgotten = forgotten_rows(run, request)
+        self._alone = run.state.params
+        self._weights = as_csr(run.topology.weights, self._alone.dtype)
+        self._record_metrics(params)
+
+    def add(self, state: PeerState) -> None:
+        """Record the metrics after a round."""
+        if self._mixes:
+            self._alone = average(self._model, self._alone, self._weights)
+        self._record_metrics(state.params)
+
+    def in_use(self, state: PeerState) -> PeerState:
+        """Return the models that peers predict with: with their pinned changes."""
+        params = personalized_params(state.params, self._personal)
+        return PeerState(params=params, round=state.round)
+
+    def _record_metrics(self, params: Tensor) -> None:
+        used = personalized_params(params, self._personal)
+        self._losses.append(mean_losses(self._model, used, self._forgotten))
+        if self._mixes:
+            change = (params - self._alone).double()
+            self._changes.append(change.norm(dim=1).numpy())
+
+    def trace(self) -> Mapping[str, NDArray[np.float64]]:
+        """Return the metrics, with one row per round and one column per peer."""
+        found = {"peers_forget_loss": np.array(self._losses)}
+        if self._mixes:
+            found["peers_change"] = np.array(self._changes)
+        return found

@@ -1,0 +1,260 @@
+"""Base class of the Newton/Fisher variants: correction, noise and certificate text."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.transport import Transport, multiples_after_broadcast
+from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import ResidualExceedsCapError, UnsupportedRequestError
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING_SHARE
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    observers_without_prior_view,
+    scaled_broadcast_notes,
+    strong_convexity_assumptions,
+)
+from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
+from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
+from dfl_unlearn.unlearning.protocols.newton.noise import (
+    ReleasePlan,
+    calibrate_release_noise,
+)
+
+UNNOISED = "unnoised"
+"""State slot that holds the corrected models before noise."""
+
+
+FLOAT_BYTES = 8
+"""Bytes of one number of a correction."""
+
+Release = Callable[[Tensor], Tensor]
+"""Record a release in the ledger and return the argument with noise."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Correction:
+    """Every peer's corrected model and a bound on its distance to the target.
+
+    Attributes:
+        rows: Models before the noise, shape ``(N, P)`` float64.
+        models: The local models to which peers add their part of the correction, after
+            alignment if requested; shape ``(N, P)`` float64.
+        move: The step added to the mean model, shape ``(P,)``; None if the solver did
+            not start there.
+        weights: The multiple of ``move`` that each peer applies, including the factor
+            from dissemination; shape ``(N,)``.
+        distance: Bound on the largest distance of a peer's model to its target (for a
+            stack, on the joint Frobenius distance); inf if nothing is proven.
+        residuals: Residual norms at the start and after every step.
+        summed: Whether these are norms of all-reduced sums that bound distances.
+        solver_residuals: Residuals of the linear solver.
+        solver_iterations: Its iterations.
+        sample_gradients: Per-sample gradients taken.
+        hvps: Per-sample Hessian-vector products taken.
+        note: A sentence for the user about the correction; empty for none.
+    """
+
+    rows: Tensor
+    models: Tensor
+    move: Tensor | None
+    weights: NDArray[np.float64]
+    distance: float
+    residuals: tuple[float, ...]
+    summed: bool
+    solver_residuals: tuple[float, ...]
+    solver_iterations: int
+    sample_gradients: int
+    hvps: int
+    note: str = ""
+
+
+def check_view_scope_supported(run: TrainedRun) -> None:
+    """Reject a model for which no guarantee can cover all messages."""
+    if not (run.model.convex and run.model.l2 > 0):
+        raise UnsupportedRequestError(
+            "scope: must be 'joint' or 'release' for a model that is not strongly "
+            f"convex, got a view with convex={run.model.convex}, l2={run.model.l2:g}; "
+            "its correction cannot be bounded without messages"
+        )
+
+
+class NewtonVariant(ABC):
+    """A way to correct and release; by default all peers adopt one noised model.
+
+    Attributes:
+        protocol: The hyperparameters.
+        method: Registered name of the protocol that it belongs to.
+        target: Short name of the reference for the corrected models.
+        target_in_full: Its full name, for the certificate's notes.
+        sent: Name of the broadcast vector in the message log.
+        held: Name of a peer's copy of it in the certificate.
+        distance_includes: Remark on the distance, appended to error messages.
+    """
+
+    method = "newton-fisher"
+    target = "minimizer"
+    target_in_full = "minimizer on the retain set"
+    sent = "noised model"
+    held = "the noised model"
+    distance_includes = ""
+
+    def __init__(self, protocol: NewtonFields) -> None:
+        """Store the hyperparameters."""
+        self.protocol = protocol
+
+    # The correction.
+
+    @abstractmethod
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject a run that this variant cannot correct."""
+
+    @abstractmethod
+    def correct(
+        self,
+        run: TrainedRun,
+        kept: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
+        transport: Transport,
+    ) -> Correction:
+        """Return every peer's model before the noise; ``kept`` is the objective."""
+
+    @abstractmethod
+    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+        """Return the a priori bound on the correction's error."""
+
+    def starting_models(self, run: TrainedRun) -> Tensor:
+        """Return the models that a correction starts from, ``(N, P)`` float64.
+
+        After a request with ``secret_state`` they are those from before its noise.
+        """
+        secret = self.protocol.state_policy == "secret_state"
+        kept = run.state.slots.get(UNNOISED) if secret else None
+        return (run.state.params if kept is None else kept).double()
+
+    def measures(self, run: TrainedRun) -> bool:
+        """Return whether the correction has a finite bound on its distance."""
+        return run.model.convex and run.model.l2 > 0
+
+    def norm_for_residual_cap(self, rows: Tensor) -> float:
+        """Return the norm of ``(N, P)`` models that ``residual_cap`` bounds."""
+        return float(rows.norm(dim=1).max())
+
+    # The noise.
+
+    def planned_releases(
+        self, run: TrainedRun, correction: Correction | None = None
+    ) -> ReleasePlan:
+        """Return the releases; their cost is known without the correction."""
+        shift = self.shift(run, correction)
+        return calibrate_release_noise(self.protocol, shift, coordinates=run.model.size)
+
+    def shift(self, run: TrainedRun, correction: Correction | None) -> float:
+        """Return the sensitivity: the public cap, except for ``oracle_residual``."""
+        if correction is not None and self.protocol.calibration == "oracle_residual":
+            return correction.distance + self.rounding_error_bound(run, correction)
+        return self.protocol.residual_cap * (1 + ROUNDING_SHARE)
+
+    def rounding_error_bound(self, run: TrainedRun, correction: Correction) -> float:
+        """Return how far rounding to the run's dtype may move the corrected models."""
+        ulp = torch.finfo(run.state.params.dtype).eps
+        return 2 * ulp * self.norm_for_residual_cap(correction.rows)
+
+    def noised(
+        self,
+        run: TrainedRun,
+        request: ForgetRequest,
+        correction: Correction,
+        release: Release,
+    ) -> Tensor:
+        """Return every peer's model with its noise, ``(N, P)`` float64."""
+        held = multiples_after_broadcast(
+            run.topology, request.requester, self.protocol.dissemination
+        )
+        return torch.from_numpy(held)[:, None] * release(correction.rows[0])
+
+    def noise_multiple(self, correction: Correction) -> float:
+        """Return the multiple of the noise at a peer, as a root mean square."""
+        return 1.0
+
+    def send(
+        self, run: TrainedRun, request: ForgetRequest, transport: Transport
+    ) -> None:
+        """Broadcast the result to all peers."""
+        transport.broadcast(
+            request.requester,
+            self.sent,
+            run.model.size * self.bytes_per_number(run),
+            self.protocol.dissemination,
+            run.rng.numpy(
+                "walk", who=request.requester, request=request.request_id, draw=1
+            ),
+        )
+
+    def bytes_per_number(self, run: TrainedRun) -> int:
+        """Return the bytes per transmitted number."""
+        return run.state.params.element_size()
+
+    # The certificate text.
+
+    @abstractmethod
+    def distance_note(self, request: ForgetRequest) -> str:
+        """Describe how the bound on the distance was measured."""
+
+    @abstractmethod
+    def exposure(self) -> tuple[str, ...]:
+        """List the correction's messages that the guarantee does not cover."""
+
+    def observers_covered(
+        self, run: TrainedRun, request: ForgetRequest
+    ) -> tuple[str, ...]:
+        """Return the observers covered by a guarantee on all messages."""
+        return observers_without_prior_view(run, request)
+
+    def model_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Return the assumptions on the model."""
+        return strong_convexity_assumptions(run.model)
+
+    def curvature_assumptions(self, *, bounded: bool) -> list[Assumption]:
+        """Return the assumptions added by an approximate curvature."""
+        return []
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Return the assumptions added by the noise placement."""
+        return [
+            Assumption(
+                name="one release",
+                value="all peers start from the same noised model",
+                source="proven",
+                note="so an observer of all peers sees one Gaussian release; recovery "
+                "rounds use only the retain set and are post-processing",
+            )
+        ]
+
+    def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+        """Describe how dissemination changes the result."""
+        how = self.protocol.dissemination
+        return scaled_broadcast_notes(run, request.requester, how, self.held)
+
+    def cap_exceeded_error(self, correction: Correction) -> ResidualExceedsCapError:
+        """Return the error for a distance above ``residual_cap``."""
+        protocol, spread = self.protocol, self.distance_includes
+        return ResidualExceedsCapError(
+            f"residual_cap: {protocol.newton_steps_max} corrections did not bring all "
+            f"models within {protocol.residual_cap:g} of their exact targets{spread}; "
+            "nothing was sent. Raise newton_steps_max, use curvature='exact_cg' and "
+            "noise_placement='broadcast_model', or choose a larger cap for all "
+            f"requests in advance; {HINDSIGHT}",
+            evidence=f"the bound on the distance is {correction.distance:.3g} after "
+            f"{len(correction.residuals) - 1} corrections",
+        )

@@ -1,0 +1,151 @@
+"""Limits on requests and outcomes: advisory by default, enforced on demand.
+
+Requests can be attacks: floods that exhaust a privacy budget, or samples chosen to
+damage the model or to uncover a backdoor. Screening flags such requests. It proves
+nothing about them, and no certificate depends on it
+(``docs/decisions/0006-screening-is-advice.md``). It is off by default; a service that
+accepts untrusted requests should enable it.
+"""
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import (
+    RequestRateError,
+    ResidualExceedsCapError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.simulation.simulator import peer_scores
+
+if TYPE_CHECKING:
+    from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
+
+
+@dataclass(frozen=True, kw_only=True)
+class Screening:
+    """Limits on a request's size and an outcome's accuracy loss; None lifts one.
+
+    Attributes:
+        max_share: Maximum fraction of an owner's samples within a window, in (0, 1].
+        window: Number of rounds over which requests are added up; requests without
+            training in between always are.
+        max_delta: Maximum sensitivity of a release, in parameter units.
+        max_utility_drop: Maximum drop in mean test accuracy, as a fraction; a larger
+            one holds the outcome for review. Ignored for regression or without test
+            data.
+    """
+
+    max_share: float | None = 0.1
+    window: int = 100
+    max_delta: float | None = None
+    max_utility_drop: float | None = 0.05
+
+    def __post_init__(self) -> None:
+        """Validate the limits."""
+        if self.max_share is not None:
+            validate.number(max_share=self.max_share, above=0, at_most=1)
+        validate.integer(window=self.window, at_least=1)
+        if self.max_delta is not None:
+            validate.number(max_delta=self.max_delta, above=0)
+        if self.max_utility_drop is not None:
+            validate.number(
+                max_utility_drop=self.max_utility_drop, at_least=0, at_most=1
+            )
+
+    def describe_excess(self, run: TrainedRun, request: ForgetRequest) -> str:
+        """Describe the owner most above ``max_share``; "" if there is none."""
+        if self.max_share is None:
+            return ""
+        gone = request.mask(run.data)
+        recent = [
+            past
+            for past in run.carried_out
+            if run.state.round - past.round < self.window
+        ]
+        worst, words = self.max_share, ""
+        for owner in request.peers:
+            before = sum(past.rows.get(owner, 0) for past in recent)
+            now = int(gone[run.data.rows(owner)].sum())
+            held = int(run.data.retained[owner]) + before
+            if (now + before) / held > worst:
+                worst = (now + before) / held
+                words = (
+                    f"{worst:.0%} of peer {owner}'s samples within {self.window} "
+                    f"rounds ({now} now and {before} before, of {held}), above "
+                    f"max_share {self.max_share:.0%}"
+                )
+        return words
+
+    def check(
+        self, run: TrainedRun, request: ForgetRequest, protocol: "UnlearningProtocol"
+    ) -> None:
+        """Reject a resolved request that exceeds a limit, before anything is computed.
+
+        The run's earlier requests count toward the limits.
+
+        Raises:
+            RequestRateError: If an owner asks for too much at once.
+            ResidualExceedsCapError: If a release's sensitivity exceeds ``max_delta``.
+            UnsupportedRequestError: If ``max_delta`` is set and the protocol cannot
+                predict its sensitivity.
+        """
+        excess = self.describe_excess(run, request)
+        if excess:
+            raise RequestRateError(
+                f"request {request.request_id}: asks for {excess}; nothing was sent: "
+                "ask for fewer samples, wait, or raise max_share"
+            )
+        if self.max_delta is None:
+            return
+        predict = getattr(protocol, "predicted_shift", None)
+        if predict is None:
+            raise UnsupportedRequestError(
+                f"max_delta: must be None with {type(protocol).__name__}, which "
+                f"calibrates no release, got {self.max_delta:g}; leave it out"
+            )
+        shift = predict(run, request)
+        if not shift <= self.max_delta:
+            raise ResidualExceedsCapError(
+                f"request {request.request_id}: its release would be calibrated to a "
+                f"sensitivity of {shift:.3g}, above max_delta {self.max_delta:g}; "
+                "nothing was sent: retrain, or raise max_delta"
+            )
+
+    def hold_if_accuracy_dropped(self, outcome: "Outcome") -> "Outcome":
+        """Hold an outcome for review if accuracy fell too far; its budget is spent."""
+        run = outcome.run
+        if self.max_utility_drop is None or run.data.num_classes == 0:
+            return outcome
+        states = (run.state, outcome.state)
+        members = outcome.topology.members
+        before, after = (
+            float(peer_scores(run.model, state.params, run.data)[members].mean())
+            for state in states
+        )
+        if not before - after > self.max_utility_drop:
+            return outcome
+        note = (
+            f"held for review: mean test accuracy fell from {before:.4f} to "
+            f"{after:.4f}, by more than max_utility_drop {self.max_utility_drop:g}; "
+            "its privacy budget is already spent"
+        )
+        return replace(outcome, status="held_for_review", notes=(*outcome.notes, note))
+
+
+def add_screening_advice(outcome: "Outcome") -> "Outcome":
+    """Add a note if the default screening would have rejected an unscreened request.
+
+    Only the fraction of samples is checked, which is free. A request for an entire peer
+    gets no note, since it always asks for all samples.
+
+    Returns:
+        The outcome, with the note if one applies.
+    """
+    excess = Screening().describe_excess(outcome.run, outcome.request)
+    if not excess or outcome.request.kind == "peer":
+        return outcome
+    note = f"screening advises against requests like this one: {excess}"
+    return replace(outcome, notes=(*outcome.notes, note))

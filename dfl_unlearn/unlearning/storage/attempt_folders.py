@@ -1,0 +1,282 @@
+"""Attempts in a run folder: naming, creating, and resuming after an interruption.
+
+``outcomes/<request>.<protocol>`` holds one attempt. The request, protocol and base
+state are written first, then the ledger, then each release before it is sent, and
+``outcome.json`` last. An attempt without that file was interrupted. Repeating the same
+request with the same protocol on the same state executes it again with the same noise,
+reusing the ledger entries and releases already written.
+"""
+
+import shutil
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from dfl_unlearn._core.files.atomic_write import from_json, to_json, together
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.personal_state import flatten_personal_state, personal_digest
+from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
+from dfl_unlearn.errors import InvalidForgetSetError, ReplayDivergedError
+from dfl_unlearn.simulation.folder.commit_request import (
+    KEPT,
+    files_derived_from_forget_set,
+)
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    PLATFORMS,
+    replays_bitwise,
+    stored_platforms,
+    this_platform,
+)
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import (
+    LEDGER,
+    request_from_dict,
+    request_to_dict,
+)
+from dfl_unlearn.simulation.training_cache.retrained_references import write_reference
+from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
+from dfl_unlearn.unlearning.protocol_json import form_of
+from dfl_unlearn.unlearning.requests.delivery_progress import progress_to_json
+from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
+
+ATTEMPT = "attempt.json"
+OUTCOME_FORMAT = 2
+"""Format 2 adds ``preparation`` and ``cost.computing_peers``; format 1 has None."""
+
+
+@dataclass(frozen=True)
+class OutcomeFolder:
+    """An attempt's directory in a run folder: ``outcomes/<request>.<protocol>``."""
+
+    folder: RunFolder
+    rel: str
+
+    @classmethod
+    def open(
+        cls,
+        folder: RunFolder,
+        request: ForgetRequest,
+        protocol: UnlearningProtocol,
+        run: TrainedRun,
+    ) -> "OutcomeFolder":
+        """Return the directory of a matching interrupted attempt, or a new one.
+
+        Finished attempts are never overwritten.
+        """
+        wanted = _attempt_identity(protocol, run, request)
+        base = f"outcomes/{request.request_id}.{wanted['protocol']['use']}"
+        rel, number = base, 1
+        while folder.path(rel).exists():
+            if not folder.path(f"{rel}/request.json").is_file():
+                break  # killed during creation or removal: no noise was drawn
+            if _is_interrupted_attempt(folder, rel, request, wanted):
+                folder.remove_leftovers(rel)
+                return cls(folder, rel)
+            number += 1
+            rel = f"{base}-{number}"
+        # Written immediately: if the attempt crashes after drawing noise, its id, which
+        # is part of the noise key, must not be given to another request.
+        with together():
+            here = [this_platform(run.info)]
+            folder.write_json(f"{rel}/{ATTEMPT}", {**wanted, PLATFORMS: here})
+            asked = {"format": 1, **request_to_dict(request)}
+            folder.write_json(f"{rel}/request.json", asked)
+        folder.remove_leftovers(rel)
+        return cls(folder, rel)
+
+    @property
+    def ledger_path(self) -> Path:
+        """The attempt's ledger, durable before anything is released."""
+        return self.folder.path(f"{self.rel}/{LEDGER}")
+
+    def ledger(self, run: TrainedRun) -> PrivacyLedger:
+        """Return a fork of the run's ledger that is bound to the attempt.
+
+        For an interrupted attempt, the fork replays the existing entries.
+        """
+        known = self.folder.read_json(f"{self.rel}/{ATTEMPT}")
+        platforms = stored_platforms(known)
+        if (here := this_platform(run.info)) not in platforms:
+            both = sorted([*platforms, here])
+            self.folder.write_json(f"{self.rel}/{ATTEMPT}", {**known, PLATFORMS: both})
+        bitwise = replays_bitwise(platforms, run.info)
+        if self.ledger_path.exists():
+            ledger = run.ledger.again(self.ledger_path, bitwise=bitwise)
+        else:
+            ledger = run.ledger.fork(self.ledger_path)
+        ledger.outbox = FolderOutbox(self.folder, self.rel, bitwise=bitwise)
+        return ledger
+
+    def note_pre_request_files(self, outcome: Outcome) -> Outcome:
+        """Add the number of files with pre-request state to the ``exposure``.
+
+        The status does not change: files of the simulator are not held by peers.
+        """
+        known = outcome.certificate
+        if known is None:
+            return outcome
+        files = len(
+            files_derived_from_forget_set(self.folder, final=True, attempts=False)
+        )
+        then = "keeps" if outcome.keep_checkpoints else "removes"
+        line = (
+            f"{KEPT} {files} files of the original run: a trial leaves the run "
+            f"unchanged, a commit {then} them"
+        )
+        noted = replace(known, exposure=(*known.exposure, line))
+        return replace(outcome, certificate=noted)
+
+    def discard_unless_budget_spent(self, charges: int) -> None:
+        """Remove the directory of an attempt that failed before spending budget."""
+        if charges == 0:
+            shutil.rmtree(self.folder.path(self.rel))
+
+    def write(self, outcome: Outcome) -> None:
+        """Write an outcome, ``outcome.json`` last."""
+        if outcome.ledger.ahead:
+            raise ReplayDivergedError(
+                f"{self.ledger_path}: must get the same entries as in the earlier "
+                f"attempt, got {outcome.ledger.ahead} lines fewer; use the version "
+                "that started it, or repeat the request under another request_id"
+            )
+        at, folder, spent = self.rel, self.folder, outcome.preparation
+        with together():
+            self._write_all_but_outcome_json(outcome)
+        reference = None
+        # With private training it shares its noise with the committed state.
+        reveals = outcome.run.config.private is not None and outcome.run.carried_out
+        if outcome.reference is not None and not reveals:
+            reference = write_reference(folder, outcome.request, outcome.reference)
+        folder.write_json(
+            f"{at}/outcome.json",
+            {
+                "format": OUTCOME_FORMAT,
+                "order": len(list(folder.path("outcomes").glob("*/outcome.json"))),
+                "protocol": form_of(outcome.protocol),
+                "base": state_digest(outcome.run.state),
+                "state": state_digest(outcome.state),
+                "ledger": list(outcome.ledger.head),
+                "round": outcome.state.round,
+                "reference": reference,
+                "cost": asdict(outcome.cost),
+                **({"preparation": asdict(spent)} if spent else {}),
+                "trace": {k: v.tolist() for k, v in outcome.trace.items()},
+                "recovery": outcome.recovery and outcome.recovery.to_json(),
+                "info": dict(outcome.info),
+                "notes": list(outcome.notes),
+                "status": outcome.status,
+                **progress_to_json(
+                    outcome.pending, outcome.residual_influence, outcome.progress
+                ),
+                "keep_checkpoints": outcome.keep_checkpoints,
+                "attempt": outcome.attempt,
+                "personal": personal_digest(outcome.personal),
+            },
+            private=True,  # its trace, curve and info are measured on the forget set
+        )
+
+    def _write_all_but_outcome_json(self, outcome: Outcome) -> None:
+        """Write all files of an outcome except ``outcome.json``."""
+        at, folder = self.rel, self.folder
+        if outcome.certificate is not None:
+            folder.write_text(f"{at}/certificate.json", outcome.certificate.to_json())
+        if outcome.evidence is not None:
+            text = outcome.evidence.to_json()
+            folder.write_text(f"{at}/evidence.json", text, private=True)
+        folder.write_tensors(
+            f"{at}/state.safetensors",
+            {"params": outcome.state.params, **outcome.state.slots},
+        )
+        if outcome.personal:
+            folder.write_tensors(
+                f"{at}/personal.safetensors", flatten_personal_state(outcome.personal)
+            )
+        folder.write_text(f"{at}/messages.jsonl", outcome.messages.to_jsonl())
+
+
+def assign_request_id(
+    folder: RunFolder,
+    request: ForgetRequest,
+    protocol: UnlearningProtocol,
+    run: TrainedRun,
+) -> ForgetRequest:
+    """Return the request with an id that is unique within the run folder.
+
+    A request keeps the id under which it was tried before, or gets the next free one,
+    counting from the run's number of requests. The id of an interrupted attempt is
+    reused only for the same attempt, because its noise may have been drawn.
+    """
+    known: dict[str, ForgetRequest] = {}
+    interrupted: set[str] = set()
+    again: set[str] = set()
+    wanted = _attempt_identity(protocol, run, request)
+    for place in sorted(folder.path("outcomes").glob("*/request.json")):
+        rel = f"outcomes/{place.parent.name}"
+        with reraise_as_corruption(place):
+            found = request_from_dict(folder.read_json(f"{rel}/request.json"))
+        known[found.request_id] = found
+        if _is_interrupted_attempt(folder, rel, found, wanted):
+            again.add(found.request_id)
+        elif not place.with_name("outcome.json").is_file():
+            interrupted.add(found.request_id)
+    if request.request_id:
+        if known.get(request.request_id, request) != request:
+            raise InvalidForgetSetError(
+                f"request_id: must be new for another request, got "
+                f"{request.request_id!r}, which {folder.root} already has; leave "
+                "it out or choose another"
+            )
+        return request
+    same = [k for k, v in known.items() if replace(v, request_id="") == request]
+    for name in [*(k for k in same if k in again), *same]:
+        if name in again or name not in interrupted:
+            return replace(request, request_id=name)
+    number = run.requests
+    while f"r{number}" in known:
+        number += 1
+    return replace(request, request_id=f"r{number}")
+
+
+def same_protocol(one: UnlearningProtocol, other: UnlearningProtocol) -> bool:
+    """Return whether two protocols have the same serialized form."""
+    return to_json("", form_of(one)) == to_json("", form_of(other))
+
+
+def _attempt_identity(
+    protocol: UnlearningProtocol, run: TrainedRun, request: ForgetRequest
+) -> dict[str, Any]:
+    """Return the identity of an attempt: protocol, state, ledger and rejections."""
+    attempt: dict[str, Any] = {
+        "format": 1,
+        "protocol": form_of(protocol),
+        "base": state_digest(run.state),
+        "round": run.state.round,
+        "ledger": list(run.ledger.head),
+    }
+    if run.refusals.conditions(np.flatnonzero(request.mask(run.data))):
+        attempt["refused"] = True
+    plain: dict[str, Any] = from_json(to_json(ATTEMPT, attempt))
+    return plain
+
+
+def _without_platforms(attempt: object) -> object:
+    """Return a stored attempt's identity; any platform may continue the attempt."""
+    if not isinstance(attempt, dict):
+        return attempt
+    return {key: value for key, value in attempt.items() if key != PLATFORMS}
+
+
+def _is_interrupted_attempt(
+    folder: RunFolder, rel: str, request: ForgetRequest, wanted: dict[str, Any]
+) -> bool:
+    """Return whether a directory holds this same attempt, unfinished."""
+    return (
+        not folder.path(f"{rel}/outcome.json").is_file()
+        and folder.path(f"{rel}/{ATTEMPT}").is_file()
+        and _without_platforms(folder.read_json(f"{rel}/{ATTEMPT}")) == wanted
+        and request_from_dict(folder.read_json(f"{rel}/request.json")) == request
+    )

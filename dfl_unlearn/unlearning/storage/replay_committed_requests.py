@@ -1,0 +1,204 @@
+"""Replay of committed requests from the records in a run folder.
+
+A lost state can be recovered by repeating training up to the request. The same protocol
+on the same state with the same keys gives the same ledger entries, released bytes and
+state, each of which is compared with the stored record. No budget is spent and nothing
+is written; values with secure noise are read from storage.
+
+On another platform the stored releases are used, and the state is compared with a
+sketch. Only the last request has these, since earlier ones depend on its forget set.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.accounting.ledger.entries import Attempt, LedgerEntry
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.engine.rejected_attempts import Refusals
+from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
+from dfl_unlearn.errors import InputFileError, RefusedError, ReplayDivergedError
+from dfl_unlearn.simulation.folder.commit_request import SKETCH
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    TOLERANCE,
+    relative_distance,
+    replays_bitwise,
+    report_tolerance,
+    sketch,
+    stored_platforms,
+)
+from dfl_unlearn.simulation.folder.format_version import ERASED, JOINS
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import (
+    LEDGER,
+    read_manifest,
+    request_from_dict,
+    stored_ledger_head,
+)
+from dfl_unlearn.unlearning.apply import carried_out_again
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.protocol_json import protocol_of
+from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
+
+
+@dataclass(frozen=True, kw_only=True)
+class CommittedRequest:
+    """A run folder's record of a committed request, whose attempt is at path ``at``.
+
+    ``round`` and the digest ``base`` identify the state to which it was applied;
+    ``state`` is the digest of the state after it.
+    """
+
+    request_id: str
+    at: str
+    round: int
+    base: str
+    state: str
+
+
+def committed_requests(folder: str | Path) -> tuple[CommittedRequest, ...]:
+    """Return the requests that were committed to a run folder, oldest first."""
+    known = read_manifest(RunFolder(folder)).get(
+        "committed", ()
+    )  # absent in older folders
+    return tuple(
+        CommittedRequest(
+            request_id=entry["request"],
+            at=entry["at"],
+            round=int(entry["round"]),
+            base=entry["base"],
+            state=entry["state"],
+        )
+        for entry in known
+    )
+
+
+def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outcome:
+    """Replay a committed request on the run as it was before that request.
+
+    ``run``, e.g. trained again, must still contain the forget set.
+
+    Returns:
+        The outcome, whose state, ledger entries and releases are bitwise identical to
+        the committed ones, or within a tolerance if another platform took part.
+        ``outcome.as_run()`` is the run after the request.
+    """
+    place = RunFolder(folder)
+    found = [x for x in committed_requests(folder) if x.request_id == request_id]
+    if not found:
+        raise InputFileError(
+            f"{place.root}: must have the committed request {request_id!r}, got none; "
+            "its requests are named in manifest.json under committed"
+        )
+    check_not_erased(place)
+    entry = found[-1]
+    info = read_manifest(place)["info"]
+    bitwise = replays_bitwise(stored_platforms(info), info)
+    if bitwise or run.state.round != entry.round:
+        before = f"the state before {request_id}"
+        _check_digest(run, before, state_digest(run.state), entry.base)
+    known = place.read_json(f"{entry.at}/outcome.json")
+    attempt = place.read_json(f"{entry.at}/attempt.json")
+    charged = PrivacyLedger.load(
+        place.path(f"{entry.at}/{LEDGER}"),
+        budget=run.config.privacy_budget,
+        expected_head=stored_ledger_head(known),
+    )
+    ledger = charged.rewound(int(attempt["ledger"][0]) + 1, bitwise=bitwise)
+    ledger.outbox = FolderOutbox(place, entry.at, read_only=True, bitwise=bitwise)
+    key = str(known.get("attempt", ""))  # none in folders of version 0.1.0
+    new = charged.entries[len(ledger.entries) :]
+    ledger.attempt = _attempt_from_entries(new, key, request_id) if key else None
+    request = request_from_dict(place.read_json(f"{entry.at}/request.json"))
+    refusals = Refusals()
+    if attempt.get("refused"):
+        refusals.note(np.flatnonzero(request.mask(run.data)), "")
+    outcome = carried_out_again(
+        run.replaced(refusals=refusals),
+        request,
+        protocol_of(known["protocol"]),
+        ledger,
+        keyed=False,  # the ledger knows the attempt already
+    )
+    if ledger.head != charged.head:
+        raise ReplayDivergedError(
+            f"{request_id}: must produce {len(charged.entries)} ledger entries as "
+            f"before, got {len(ledger.entries)}; use the version that committed it"
+        )
+    result = state_digest(outcome.state)
+    if bitwise or outcome.state.round != known["round"]:
+        _check_digest(run, f"{request_id}: the result", result, entry.state)
+    elif result != entry.state:
+        _check_sketch(place, entry, outcome)
+        report_tolerance(place.root)
+    return replace(outcome, attempt=key)
+
+
+def check_not_erased(folder: RunFolder, cause: Exception | None = None) -> None:
+    """Reject a replay once the files that it needs have been erased."""
+    if ERASED in read_manifest(folder):
+        raise RefusedError(
+            f"{folder.root}: must hold its forget sets' traces to be replayed, got an "
+            "erased run; restore its files from a copy made after the erasure, or "
+            f"train again on the retain set{'' if cause is None else f' ({cause})'}"
+        )
+
+
+def check_samples_kept(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
+    """Reject a replay once forgotten samples of a joined peer have been overwritten."""
+    if lost := [x["peer"] for x in manifest.get(JOINS, ()) if x["dropped"]]:
+        raise RefusedError(
+            f"{folder.root}: must hold the forgotten samples to be replayed, got a run "
+            f"that no longer has those of peer {lost[0]}, which joined; restore its "
+            "files from a copy, or train again on the retain set"
+        )
+
+
+def _check_sketch(folder: RunFolder, entry: CommittedRequest, outcome: Outcome) -> None:
+    """Raise if a replayed state is far from the committed one's sketch, if stored."""
+    rel = f"{entry.at}/{SKETCH}"
+    if not folder.path(rel).is_file():
+        return
+    with reraise_as_corruption(folder.path(rel)):
+        known = folder.read_json(rel)
+        if (known["format"], known["state"]) != (1, entry.state):
+            raise ValueError("the sketch of another state")
+        stored = torch.tensor(known["sums"], dtype=torch.float64)
+    if (off := relative_distance(sketch(outcome.state.params), stored)) > TOLERANCE:
+        raise ReplayDivergedError(
+            f"replay: {entry.request_id}: the result must be within {TOLERANCE:g} of "
+            f"the committed state, relative to its norm, got {off:.3g}; use the data, "
+            "versions and processor type that committed it"
+        )
+
+
+def _attempt_from_entries(
+    entries: Sequence[LedgerEntry], key: str, request_id: str
+) -> Attempt:
+    """Reconstruct an attempt's identity from its ledger entries and stored key.
+
+    The key is not recomputed, because its inputs may have changed: another version has
+    other fields, and a retrained run has another record.
+    """
+    own = [entry for entry in entries if entry.key == key]
+    again = ((e.owner, name) for e in own for name in e.about or ())
+    return Attempt(
+        key=key,
+        carried=(own[0].carried or ()) if own else (),
+        again=tuple(dict.fromkeys(pair for pair in again if pair[1] != request_id)),
+    )
+
+
+def _check_digest(run: TrainedRun, what: str, found: str, expected: str) -> None:
+    """Raise if a state's digest differs from the stored one."""
+    if found != expected:
+        raise ReplayDivergedError(
+            f"replay: {what} must have the digest {expected[:16]}..., got "
+            f"{found[:16]}... after round {run.state.round}; it was made with other "
+            "libraries, data or seeds, so it cannot be reproduced here"
+        )
