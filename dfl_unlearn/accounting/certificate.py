@@ -303,7 +303,7 @@ class Certificate:
         left = (
             "what the remaining data reveal about the forget set"
             if self.covers_before
-            else "observers who kept a model from before the request (any peer can)"
+            else "observers who kept a model from before the request, such as a peer"
         )
         return head, f"  {self._format_guarantee()}", f"  not covered: {left}"
 

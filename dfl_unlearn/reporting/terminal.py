@@ -59,7 +59,7 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     lines = [
         f"INFLUENCE  Effect of {who}'s data on the models{MEASURED[trace.mode]}",
         f"  Rows group the peers by their distance from {who}, in hops.",
-        "  Each value is the share of the total effect at the group's average peer.",
+        "  Each value is one peer's share of the total effect (mean over the group).",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):

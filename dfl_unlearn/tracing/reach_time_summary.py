@@ -55,9 +55,7 @@ class Reach:
         if self.everybody is None:
             return f"{self.reached} of {self.peers} peers {end}"
         first = f"all peers by round {self.everybody}"
-        low = f"every peer had 10 % of an equal share (1/{self.peers})"
-        if self.tenth is None:
-            return f"{first}; not {low} {end}"
+        share = f"at least {50 / self.peers:.3g} % of it (half of an equal share)"
         if self.half is None:
-            return f"{first}; {low} by round {self.tenth}, but not 50 % {end}"
-        return f"{first}; {low} by round {self.tenth}, and 50 % by round {self.half}"
+            return f"{first}; not every peer held {share} {end}"
+        return f"{first}; every peer held {share} by round {self.half}"

@@ -18,20 +18,16 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-TENTH = "every peer had 10 % of an equal share (1/3)"
+HALF = "every peer held at least 16.7 % of it (half of an equal share)"
 
 
 @pytest.mark.parametrize(
     ("count", "words"),
     [
         (1, "2 of 3 peers by the last round (1)"),
-        (2, f"all peers by round 4; not {TENTH} by the last round (4)"),
-        (
-            3,
-            f"all peers by round 4; {TENTH} by round 7, but not 50 % by the last "
-            "round (7)",
-        ),
-        (4, f"all peers by round 4; {TENTH} by round 7, and 50 % by round 21"),
+        (2, f"all peers by round 4; not {HALF} by the last round (4)"),
+        (3, f"all peers by round 4; not {HALF} by the last round (7)"),
+        (4, f"all peers by round 4; {HALF} by round 21"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

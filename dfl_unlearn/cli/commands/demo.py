@@ -99,7 +99,7 @@ def _describe_one_shot(result: "ProtocolComparison") -> str:
         "With one-shot-newton, peer 3 subtracted its samples from the precomputed XᵀX "
         f"and Xᵀy, and broadcast the new model in {outcome.cost.messages} messages. "
         f"That model {'is bitwise equal to' if equal else 'DIFFERS from'} the "
-        "reference, the row (retrained)."
+        "retrained model."
     )
 
 

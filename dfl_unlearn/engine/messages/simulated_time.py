@@ -224,7 +224,7 @@ def sample_gradients_per_round(data: PeerData, config: "SimulationConfig") -> Fl
 
 
 def sample_gradients_in_rounds(setup: "EngineSetup", rounds: Iterable[int]) -> int:
-    """Return the per-sample gradients of the peers that take part in some rounds."""
+    """Count the per-sample gradients of the peers that take part in some rounds."""
     each = sample_gradients_per_round(setup.data, setup.config)
     return sum(round(float(each[setup.participants(t)].sum())) for t in rounds)
 
@@ -239,7 +239,7 @@ def split_work_over_peers(samples: float, data: PeerData) -> Floats:
 def unattributed_sample_gradients(
     log: MessageLog, n: int, samples: float, rounding: float
 ) -> float:
-    """Return the per-sample gradients that the log attributes to no peer."""
+    """Count the per-sample gradients that the log attributes to no peer."""
     rest = samples - float(log.sample_gradients_per_peer(n).sum())
     return rest if rest > rounding + 1e-9 * samples else 0.0
 

@@ -182,9 +182,8 @@ def build_certificate(
             ),
         ),
         notes=(
-            f"the reference is the exact {variant.target_in_full}, after the same "
-            "noise and follow-up training (recovery rounds), not a finite retraining "
-            "run",
+            f"the reference is the exact {variant.target_in_full} plus the same "
+            "noise and further training, not a finite retraining run",
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in recovery batches stay empty) are treated as "
             "public",

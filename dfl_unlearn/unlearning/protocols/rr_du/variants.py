@@ -120,9 +120,7 @@ def choose_variant(protocol: RrDuFields, run: TrainedRun) -> RrDuVariant:
 class PublicBallVariant(RrDuVariant):
     """Project the initial model onto a public ball; works for any model."""
 
-    compares_with = (
-        "applying the same protocol to any model trained without the forget set"
-    )
+    compares_with = "this protocol's result on any model trained without the forget set"
 
     def cap(
         self, run: TrainedRun, request: ForgetRequest
