@@ -22,7 +22,7 @@ for 6 unseen dogs (``dogs``, and ``rephrased`` for a question that was not train
 for 14 images of six other classes (``others``), and for 4 text questions, which are
 trained on (``facts``). ``cpu_seconds`` is the time of unlearning with cached image
 features. The images are model-selected for being clear. Steps and learning rates were
-tuned on these images with seeds 0 to 2, which are not reported. Cases are cached.
+tuned on these images with seeds 0 to 5, which are not reported. Cases are cached.
 The committed table is from a JPEG copy of CIFAR-10; other copies may shift the counts.
 """
 
@@ -99,8 +99,8 @@ VARIANTS: dict[str, tuple[int, float, dict[str, Any]]] = {
     "before": (0, 0.0, {}),
     "published schedule": (6, 3e-4, {}),
     "default": (15, 3e-3, {}),
-    "own questions": (30, 2e-3, {"questions": QUESTIONS}),
-    "retained pictures": (30, 2e-3, {"questions": QUESTIONS, "retain_pictures": True}),
+    "own questions": (20, 2e-3, {"questions": QUESTIONS}),
+    "retained pictures": (45, 2e-3, {"questions": QUESTIONS, "retain_pictures": True}),
 }
 
 
@@ -119,7 +119,7 @@ class Settings:
     who: tuple[int, ...] = (0, 3, 6)
     pretrained: bool = False
     variants: tuple[str, ...] = tuple(VARIANTS)
-    seeds: tuple[int, ...] = (3, 4, 5)
+    seeds: tuple[int, ...] = (6, 7, 8)
 
 
 FULL = Settings()
