@@ -4,6 +4,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
 from dfl_unlearn.evaluation.method_comparison import MINIMUM, Line, compare
@@ -141,3 +142,14 @@ def test_what_is_done_is_not_done_again_unless_fields_change(script, monkeypatch
     other = {"fine-tune": FineTune(epochs=2)}
     names = {key[1] for key in script.lines_of(case, other, frozenset(), done)}
     assert "fine-tune" in names
+
+
+def test_the_committed_table_shows_manif_centroid_near_its_three_baselines():
+    """A stronger baseline, ``sfron + dual``, wins two settings; the docs say so."""
+    table = pd.read_csv(SCRIPTS / "expected" / "compare_methods_manif.csv")
+    gaps = table.pivot(index="setting", columns="method", values="gap")
+    assert len(gaps) == 6
+    ours = gaps["manif-centroid"]
+    assert (ours < gaps["original"]).all()
+    assert (ours <= gaps[["fine-tune", "salun", "scrub"]].min(axis=1) + 0.01).all()
+    assert (ours > gaps["sfron + dual"] + 0.01).sum() == 2
