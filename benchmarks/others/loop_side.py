@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn import LocalSteps, PeerData, Topology
-from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
+from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix_in_torch
 
 if TYPE_CHECKING:
     from others.job import Job
@@ -46,7 +46,7 @@ class Gossip:
         torch.cat(parts, out=self.sent[peer])
 
     def average(self) -> None:
-        mix(self.sent, self.weights, out=self.params)
+        mix_in_torch(self.sent, self.weights, self.params)
         for module, params in zip(self.modules, self.params, strict=True):
             nn.utils.vector_to_parameters(params, module.parameters())
 

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from dfl_unlearn._core.arrays import allocate_uninitialized
+
 _AT_ONCE = 2**20  # parameters averaged together; fits in cache as float64
 _PEERS = 64
 
@@ -82,7 +84,7 @@ class PeerState:
             return others.consensus_distance()
         total = 0.0
         mean = self.mean()
-        away = mean.new_empty(_PEERS, len(mean))
+        away = allocate_uninitialized((_PEERS, len(mean)), mean.dtype, mean.device)
         for rows in self.params.split(_PEERS):
             some = away[: len(rows)].copy_(rows).sub_(mean)  # mixed dtypes are slow
             total += float(some.square_().sum())

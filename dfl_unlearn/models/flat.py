@@ -93,7 +93,7 @@ from dfl_unlearn.rng import RngTree
 
 __all__ = ["FlatModel", "LinearLayer", "LinearStack", "Loss", "Segment"]
 
-_CHUNK_FLOATS = 2**22  # activations of one chunk of predict_all: 16 MB in float32
+_CHUNK_FLOATS = 2**20  # activations of one chunk of predict_all: 4 MB in float32
 
 
 class LabelledSamples(Protocol):

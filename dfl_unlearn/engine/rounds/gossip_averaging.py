@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.device import to_device
+from dfl_unlearn.engine.kernels.compiled_mixing import compiled_product
 from dfl_unlearn.models.flat import FlatModel
 
 _LONGEST = 32  # maximum neighbours per row; beyond that the product is dense
@@ -122,6 +123,13 @@ def mix(
         out = torch.empty_like(params)
     if isinstance(weights, DeviceWeights):
         return weights.into(out, params)
+    if compiled_product(weights, params, out):
+        return out
+    return mix_in_torch(params, weights, out)
+
+
+def mix_in_torch(params: Tensor, weights: Tensor, out: Tensor) -> Tensor:
+    """Write the result of ``mix`` to ``out`` by PyTorch's sparse product."""
     if params.shape[1] < 2 * _COLUMNS:
         return torch.addmm(out, weights, params, beta=0, out=out)
     for some, to in zip(params.split(_COLUMNS, 1), out.split(_COLUMNS, 1), strict=True):

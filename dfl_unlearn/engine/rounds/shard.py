@@ -49,6 +49,8 @@ from dfl_unlearn.engine.trainers.interface import Report, optional_method, scala
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 
+_MIXED_AT_ONCE = 1024  # peers; with more, a few columns of all rows exceed the cache
+
 Index = NDArray[np.int64]
 Told = list[tuple[Index, Report]]  # (chunk's peers, report) for one round
 
@@ -221,8 +223,12 @@ class Shard:
                 held[places], rest = np.hsplit(rest, [held.shape[1]])
         inbox = self._inbox_if_needed()
         with np.errstate(over="ignore", invalid="ignore"):
-            for block, (place, weights) in zip(self._blocks, self._mixing, strict=True):
+            whole = self._all_at_once if inbox is None else None
+            if whole is not None:
                 for name in self._trainer.mixed:
+                    self._mix(name, *whole)
+            for block, (place, weights) in zip(self._blocks, self._mixing, strict=True):
+                for name in () if whole else self._trainer.mixed:
                     self._mix(name, place, weights)
                     if inbox is not None and name not in self._numbers:
                         self._aggregate_messages(name, inbox, _block_peers(block), t)
@@ -430,6 +436,12 @@ class Shard:
                 self._peers, self._mixing_weights_by_block(links), strict=True
             )
         ]
+        # One product reads each row once, not once per block with a neighbour of it.
+        self._all_at_once: tuple[slice, Tensor] | None = None
+        plain = self._config.device == "cpu" and self._model.mix_block is None
+        if plain and len(links.own) == len(links.held) <= _MIXED_AT_ONCE:
+            weights = as_csr(links.weights.copy(), self._config.torch_dtype)
+            self._all_at_once = slice(0, len(places)), weights
 
     def _mixing_weights_by_block(
         self, links: ShardLinks

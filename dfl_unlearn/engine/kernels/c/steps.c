@@ -24,6 +24,7 @@ may not. */
 #include "attention.h"
 #include "tokens.h"
 #include "masks.h"
+#include "mixing.h"
 
 /* The layers and all samples. An input element has 8 or 4 `bytes`, or 1 for images,
    which are scaled so that 255 becomes 1. */
@@ -42,12 +43,6 @@ typedef struct {
     REAL *masks;
     int64_t peers, slots, masked;
 } Batch;
-
-/* One row per peer, `stride` elements apart; NULL if absent */
-typedef struct {
-    REAL *at;
-    int64_t stride;
-} Slot;
 
 typedef struct {
     Slot theta, velocity, squares, taken; /* the last two are Adam's */
