@@ -2,7 +2,7 @@
 
     python experiments/vlm_siu.py                  # five minutes
     python experiments/vlm_siu.py --preset quick   # barely trained, seconds
-    python experiments/vlm_siu.py pretrained=true  # SmolVLM, 15 CPU minutes, 4 GB
+    python experiments/vlm_siu.py pretrained=true  # SmolVLM, 18 CPU minutes, 4 GB
 
 A small LLaVA recognizes eight fictitious creatures and knows one fact about each. It
 unlearns one of them from a single image, with SIU and with baseline methods. It is then
