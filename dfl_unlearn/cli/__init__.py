@@ -4,7 +4,6 @@ Heavy libraries are imported inside the commands to keep ``--help`` fast. Errors
 printed without a traceback, and the process exits with the code of their class.
 """
 
-import atexit
 import errno
 import gc
 import inspect
@@ -98,9 +97,8 @@ app.command(cls=_Command)(ledger.ledger)
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the command line on ``arguments``, by default ``sys.argv[1:]``."""
     if arguments is None:  # running as a program, not called from other code
-        # Collecting garbage among the imported libraries slows start-up and exit.
+        # Collecting garbage among the imported libraries slows start-up.
         gc.set_threshold(200_000)
-        atexit.register(gc.freeze)
     try:
         _reject_control_characters(sys.argv[1:] if arguments is None else arguments)
         with logs_to_stderr(), raise_on_signals():
