@@ -75,6 +75,7 @@ from dfl_unlearn.models.modules.validation import (
     has_dropout,
 )
 from dfl_unlearn.models.modules.vmap_recurrent import add_initial_state_hooks
+from dfl_unlearn.models.sequential.batched_prediction import peer_outputs_on_same_inputs
 from dfl_unlearn.models.sequential.convex_loss_constants import (
     clipped_gradient_bound,
     convex_constants,
@@ -85,15 +86,12 @@ from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     LinearStack,
     LossName,
     Segment,
-    peer_outputs_on_same_inputs,
     recognize_linear_stack,
     recognize_perceptron,
 )
 from dfl_unlearn.rng import RngTree
 
 __all__ = ["FlatModel", "LinearLayer", "LinearStack", "Loss", "Segment"]
-
-_CHUNK_FLOATS = 2**20  # activations of one chunk of predict_all: 4 MB in float32
 
 
 class LabelledSamples(Protocol):
@@ -939,16 +937,9 @@ class FlatModel:
     ) -> Tensor:
         """Return ``predict_all`` by products batched over chunks of peers."""
         x = features.reshape(len(features), -1)
-        width = max(layer.weight.shape[0] for layer in stack.layers)
-        chunk = max(1, _CHUNK_FLOATS // max(1, len(x) * width))
+        outputs = peer_outputs_on_same_inputs(stack, params, x)
         single = self.loss_name != "cross-entropy"
-        parts = []
-        for rows in torch.split(params, chunk):
-            outputs = peer_outputs_on_same_inputs(stack, rows, x)
-            parts.append(
-                self._expand_single_logit(outputs[..., 0] if single else outputs)
-            )
-        return torch.cat(parts)
+        return self._expand_single_logit(outputs[..., 0] if single else outputs)
 
     def _check_params(self, params: Tensor) -> None:
         if params.shape != (self.size,):

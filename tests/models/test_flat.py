@@ -164,7 +164,9 @@ def test_all_peers_at_once_predict_what_each_predicts(
 
 
 def test_chunks_of_rows_and_peers_join_to_the_whole(monkeypatch):
-    monkeypatch.setattr("dfl_unlearn.models.flat._CHUNK_FLOATS", 20)
+    monkeypatch.setattr(
+        "dfl_unlearn.models.sequential.batched_prediction._CHUNK_FLOATS", 20
+    )
     monkeypatch.setattr("dfl_unlearn.models.flat.FlatModel.rows_at_a_time", 3)
     x = draw(7, 16)
     for name in ("mlp", "small-cnn"):

@@ -2,7 +2,7 @@
 
 Stacks of linear layers use matrix products that are batched over peers. Other networks
 use the forward pass of the compiled kernel if it supports them, and PyTorch otherwise.
-The choice depends on the model and the machine, never on the amount of work.
+This choice depends on the model and the machine, never on the amount of work.
 """
 
 from collections.abc import Iterator

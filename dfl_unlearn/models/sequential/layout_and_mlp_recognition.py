@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from math import prod
 from typing import Literal
 
-import torch
 from torch import Tensor, nn
 
 Activation = Literal["relu", "sigmoid", "tanh", "none"]
@@ -147,32 +146,6 @@ def recognize_linear_layers(
     if loss != "cross-entropy" and layers[-1].weight.shape[0] != 1:
         return None
     return LinearStack(layers=tuple(layers), loss=loss)
-
-
-def peer_outputs_on_same_inputs(
-    stack: LinearStack, params: Tensor, features: Tensor
-) -> Tensor:
-    """Return the outputs of several peers for the same inputs, without gradients.
-
-    ``params`` is ``(n, P)``, ``features`` ``(B, F)`` and the result ``(n, B, out)``.
-    """
-    # All peers share the inputs: the first layer is one product, in NumPy, whose BLAS
-    # is about 1.4 times as fast as torch's here on some CPUs.
-    first = stack.layers[0].weight.view(params)
-    rows = first.flatten(0, 1)
-    if params.device.type == "cpu":
-        hidden = torch.from_numpy(features.numpy() @ rows.numpy().T)
-    else:
-        hidden = features @ rows.T
-    hidden = hidden.view(len(features), *first.shape[:2]).transpose(0, 1)
-    for depth, layer in enumerate(stack.layers):
-        if depth:
-            hidden = torch.bmm(hidden, layer.weight.view(params).transpose(1, 2))
-        if layer.bias is not None:
-            hidden += layer.bias.view(params)[:, None, :]
-        if layer.activation == "relu":
-            hidden.relu_()
-    return hidden
 
 
 def has_forward_hooks(module: nn.Module) -> bool:
