@@ -132,3 +132,22 @@ def test_skipping_the_zeros_behind_relu_changes_neither_steps_nor_norms(rows, mo
     )
     norms = ours.record.gradient_norms, theirs.record.gradient_norms
     np.testing.assert_allclose(*norms, rtol=1e-12)
+
+
+@needs_a_compiler
+@pytest.mark.parametrize(("dtype", "error"), [("float32", 1e-5), ("float64", 1e-12)])
+@pytest.mark.parametrize("rows", [5, 150])
+def test_skipping_zero_inputs_gives_the_steps_of_pytorch(rows, dtype, error):
+    draw = torch.Generator().manual_seed(0)
+    inputs = torch.randn(150, 301, generator=draw)
+    inputs *= torch.rand(150, 301, generator=draw) < 0.01
+    own = [(inputs, torch.arange(150) % 3)] * 4
+    data = PeerData.from_tensors(own[1:], own[0])
+    local = LocalSteps(steps=2, batch_size=rows, learning_rate=0.5)
+    config = SimulationConfig(rounds=2, local=local, dtype=dtype)
+    model = models.build("mlp", input_shape=(301,), num_classes=3, hidden=(19,))
+    ours, theirs = (
+        simulate("ring", data, model, replace(config, kernel=kernel)).state.params
+        for kernel in ("compiled", "loop")
+    )
+    torch.testing.assert_close(ours, theirs, rtol=0, atol=error)

@@ -68,6 +68,7 @@ typedef struct Layer {
     REAL **weights;                            /* weight rows of a linear layer */
     Entry *listed;                             /* its nonzero deltas, (size, BLOCK) */
     int64_t *found;                            /* their count per output */
+    int32_t *nonzero;                          /* lists for `dots`, or NULL */
     int64_t *counting, *of_delta, *of_scratch; /* offsets for `mixes` */
     /* The gradient is `lines` rows of `wide` elements, `used` of them valid, followed
        by the bias gradient: `whole` elements in all. `single` is the same for one

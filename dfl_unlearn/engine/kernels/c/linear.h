@@ -40,6 +40,8 @@ static void linear_memory(Memory *memory, Layer *l, REAL *theta)
     take_gradient(memory, l, l->size, wide, inputs);
     TAKE(l->scratch, BLOCK * larger(l->source->learns * wide, BAND * LANES));
     TAKE(l->listed, l->size * BLOCK), TAKE(l->found, l->size);
+    if (l->source->op.kind == INPUT) /* images often have a black background */
+        TAKE(l->nonzero, BLOCK / DEEP * (inputs / LANES + 1));
     l->counting = multiples(memory, l->size, 1);
     l->of_delta = multiples(memory, BLOCK, l->size);
     l->of_scratch = multiples(memory, BLOCK, wide);
@@ -51,7 +53,7 @@ static void linear_memory(Memory *memory, Layer *l, REAL *theta)
 static void linear(Layer *l, const REAL *theta, int64_t first, int64_t count)
 {
     dots(count, l->size, l->source->out + first, theta + l->op.weight, l->used,
-         l->out + first);
+         l->out + first, l->nonzero);
     for (int64_t b = first; l->op.bias >= 0 && b < first + count; b++)
         add(l->out[b], theta + l->op.bias, l->size);
 }
@@ -80,8 +82,8 @@ static double wide_square(const REAL *x, int64_t count, double square)
 static double linear_square(const Layer *l, int64_t b)
 {
     REAL inputs, outputs;
-    dots(1, 1, l->source->out + b, l->source->out[b], l->used, (REAL *[]){&inputs});
-    dots(1, 1, l->delta + b, l->delta[b], l->size, (REAL *[]){&outputs});
+    dots(1, 1, l->source->out + b, l->source->out[b], l->used, (REAL *[]){&inputs}, 0);
+    dots(1, 1, l->delta + b, l->delta[b], l->size, (REAL *[]){&outputs}, 0);
     if (isfinite(inputs) && isfinite(outputs))
         return (inputs + (l->op.bias >= 0)) * (double)outputs;
     return wide_square(l->source->out[b], l->used, l->op.bias >= 0) *

@@ -112,14 +112,44 @@ APART double squared(const REAL *x, int64_t count)
 
 /* ---- inner products of rows ---- */
 
+/* Return whether any bit of `vectors` consecutive vectors is set. */
+INLINE int any_set(const REAL *x, const int vectors)
+{
+    typedef uint64_t pair __attribute__((vector_size(16), aligned(4), may_alias));
+    pair bits = {0};
+    for (int i = 0; i < vectors * BYTES / 16; i++)
+        bits |= ((const pair *)x)[i];
+    return (bits[0] | bits[1]) != 0;
+}
+
+/* For each tile of DEEP rows, list the offsets of the vectors that are not zero in all
+   of its rows, followed by `size`. Return 0 if the first tile has too few zeros. */
+APART int list_nonzero(int64_t rows, Rows a, int64_t size, int32_t *lists)
+{
+    for (int64_t i = 0; i + DEEP <= rows; i += DEEP, lists += size / LANES + 1) {
+        int64_t count = 0;
+        for (int64_t f = 0; f + LANES <= size; f += LANES) {
+            int set = 0;
+            for (int k = 0; k < DEEP; k++)
+                set |= any_set(a[i + k] + f, 1);
+            lists[count] = f, count += set;
+        }
+        lists[count] = size;
+        if (!i && 4 * count >= 3 * (size / LANES))
+            return 0;
+    }
+    return 1;
+}
+
 INLINE void dots_tile(const int rows, const int columns, Rows a, const REAL *b,
-                      int64_t size, Rows out, int64_t at)
+                      int64_t size, Rows out, int64_t at, const int32_t *list)
 {
     vec sum[DEEP][MOST], x[DEEP];
     for (int j = 0; j < columns; j++)
         for (int i = 0; i < rows; i++)
             sum[i][j] = (vec){0};
-    for (int64_t f = 0; f + LANES <= size; f += LANES) {
+    for (int64_t f = list ? *list : 0; f <= size - LANES;
+         f = list ? *++list : f + LANES) {
         for (int i = 0; i < rows; i++)
             x[i] = AT(a[i] + f);
         for (int j = 0; j < columns; j++) {
@@ -146,15 +176,21 @@ INLINE void dots_tile(const int rows, const int columns, Rows a, const REAL *b,
     }
 }
 
-/* out[i][j] = <a[i], row j of b>; faster if b's rows are aligned to cache lines */
+/* out[i][j] = <a[i], row j of b>; faster if b's rows are aligned to cache lines. Given
+   room for `lists`, zero vectors of a are skipped, which changes no finite result. */
 APART void dots(int64_t rows, int64_t columns, Rows a, const REAL *b, int64_t size,
-                Rows out)
+                Rows out, int32_t *lists)
 {
+    const int sparse = lists && list_nonzero(rows, a, size, lists);
     for (int64_t j = 0, n; (n = tile_of(columns - j)); j += n)
         for (int64_t i = 0; i < rows; i += i + DEEP <= rows ? DEEP : 1) {
-#define FULL(n) dots_tile(DEEP, n, a + i, b + j * size, size, out + i, j)
-#define LAST(n) dots_tile(1, n, a + i, b + j * size, size, out + i, j)
-            if (i + DEEP <= rows)
+#define LISTED(n) dots_tile(DEEP, n, a + i, b + j * size, size, out + i, j, list)
+#define FULL(n) dots_tile(DEEP, n, a + i, b + j * size, size, out + i, j, 0)
+#define LAST(n) dots_tile(1, n, a + i, b + j * size, size, out + i, j, 0)
+            const int32_t *list = sparse ? lists + i / DEEP * (size / LANES + 1) : 0;
+            if (i + DEEP <= rows && list)
+                BY_SIZE(n, LISTED)
+            else if (i + DEEP <= rows)
                 BY_SIZE(n, FULL)
             else
                 BY_SIZE(n, LAST)
