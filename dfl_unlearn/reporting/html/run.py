@@ -29,18 +29,14 @@ def run_page(
 ) -> str:
     """Return the HTML report of a run; equal runs give equal reports.
 
-    Empty sections are omitted. Each additional run in ``also`` gets a short section; a
-    ``LeadExample`` among them opens the report.
+    Empty sections are omitted. Each additional run in ``also`` gets a short section.
     """
-    also = list(also)
-    lead = next(
-        (one for one in also if isinstance(one, headline_and_comparison.LeadExample)),
-        None,
-    )
+    examples = list(map(headline_and_comparison.rendered, also))
+    opening = [one.html for one in examples if one.opens_report]
     sections = (
-        headline_and_comparison.result_header(view)
-        if lead is None
-        else headline_and_comparison.leading_example_header(lead, view),
+        h.join(*opening, headline_and_comparison.result_section(view))
+        if opening
+        else headline_and_comparison.result_header(view),
         influence_of_selected_peer.influence_section(view),
         training.training_section(view),
         gap_and_cost.gap_and_cost_section(view),
@@ -53,11 +49,7 @@ def run_page(
         request_and_metrics.request_section(view),
         request_and_metrics.before_after_metrics_section(view),
         settings.settings_section(view),
-        *(
-            headline_and_comparison.other_run_section(*other)
-            for other in also
-            if other is not lead
-        ),
+        *(one.html for one in examples if not one.opens_report),
         settings.footer(),
     )
     return document(

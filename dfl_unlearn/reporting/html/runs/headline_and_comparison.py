@@ -19,34 +19,42 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
-Example = tuple[str, str, str, ResultsView]
+
+class RenderedExample(NamedTuple):
+    """An additional result as HTML; it may precede the run's own result."""
+
+    html: Html
+    opens_report: bool = False
+
+
+Example = tuple[str, str, str, ResultsView] | RenderedExample
 """An additional result for a report: title, description, source code and view."""
 
 
-class LeadExample(NamedTuple):
-    """An ``Example`` that opens the report, ahead of the run's own result."""
-
-    title: str
-    text: str
-    code: str
-    view: ResultsView
+def rendered(example: Example) -> RenderedExample:
+    """Return an additional result as HTML."""
+    if isinstance(example, RenderedExample):
+        return example
+    return RenderedExample(other_run_section(*example))
 
 
-def leading_example_header(lead: LeadExample, view: ResultsView) -> Html:
-    """Return the leading example as the header, then the run's own comparison."""
-    (table,) = comparison_tables(lead.view)
-    return h.join(
-        h.tag(
-            "header",
-            h.tag("h1", lead.title),
-            _setup_line(lead.view),
-            _comparison_block(lead.view, table),
-            h.tag("p", lead.text),
-            h.text_block(lead.code),
-            certificate_blocks(lead.view),
-        ),
-        h.section("After gossip training", *_comparisons(view)),
+def other_run_header(title: str, text: str, code: str, view: ResultsView) -> Html:
+    """Return another run's result as the header of a report."""
+    (table,) = comparison_tables(view)
+    return h.tag(
+        "header",
+        h.tag("h1", title),
+        _setup_line(view),
+        _comparison_block(view, table),
+        h.tag("p", text),
+        h.text_block(code),
+        certificate_blocks(view),
     )
+
+
+def result_section(view: ResultsView) -> Html:
+    """Return the run's own comparison, for a report that another result opens."""
+    return h.section("After gossip training", *_comparisons(view))
 
 
 def result_header(view: ResultsView) -> Html:

@@ -1,0 +1,182 @@
+"""The demo's additional examples, which run beside its main experiment."""
+
+import inspect
+import json
+import os
+import subprocess
+import sys
+import textwrap
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from typing import TYPE_CHECKING, NamedTuple
+
+from dfl_unlearn.engine.available_resources import cores
+
+if TYPE_CHECKING:
+    from dfl_unlearn.experiment.compare_protocols import ProtocolComparison
+    from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
+
+
+class ExampleTexts(NamedTuple):
+    """The examples' results: HTML for the report, and lines for the terminal."""
+
+    header: str
+    sections: str
+    terminal_lines: list[str]
+
+
+@contextmanager
+def examples_in_background() -> Iterator[Callable[[], ExampleTexts]]:
+    """Start the examples in a second process; yield a function that waits for them.
+
+    With one core, or if that process fails, the function runs the examples itself.
+    """
+    with ExitStack() as stack:
+        process = None
+        if cores() > 1:
+            path = os.pathsep.join(map(os.path.abspath, sys.path))
+            with suppress(OSError):
+                process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", __name__],
+                    env=os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1"},
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.DEVNULL,
+                )
+                stack.enter_context(process)
+                stack.callback(process.kill)
+
+        @cache
+        def result() -> ExampleTexts:
+            if process is not None and process.stdout is not None:
+                with suppress(ValueError):  # no output, or an incomplete one
+                    return ExampleTexts(*json.loads(process.stdout.readline()))
+            return run_examples()
+
+        yield result
+
+
+def for_report(examples: Callable[[], ExampleTexts]) -> "Iterator[Example]":
+    """Yield the examples, waiting for them only when the report needs them."""
+    from dfl_unlearn._core.html import Html
+    from dfl_unlearn.reporting.html.runs.headline_and_comparison import RenderedExample
+
+    yield RenderedExample(Html(examples().header), opens_report=True)
+    yield RenderedExample(Html(examples().sections))
+
+
+def run_examples() -> ExampleTexts:
+    """Run all examples on one thread, so that either process gives the same result."""
+    from dfl_unlearn.engine.blas_threads import limited_threads
+    from dfl_unlearn.reporting.html.runs.headline_and_comparison import (
+        other_run_header,
+        other_run_section,
+    )
+
+    with limited_threads(1):
+        exact = _exact_unlearning_example()
+        header = other_run_header(
+            "Exact unlearning of a backdoored peer with one broadcast",
+            _describe_one_shot(exact),
+            _source_code(_exact_unlearning_example),
+            exact,
+        )
+        head = other_run_section(
+            "A linear head on frozen features",
+            "Certificates hold for linear models. Such a model is more accurate on the "
+            "features of a frozen extractor than on pixels. The features here are "
+            'random and need no download; for photographs, use "dinov2-small".',
+            _source_code(_head_on_features_example),
+            _head_on_features_example(),
+        )
+        server = other_run_section(
+            "With a server",
+            "Federated averaging (FedAvg) with three federated unlearning baselines, "
+            "none of which has a certificate. Any other topology can replace the "
+            "server.",
+            _source_code(_server_baselines_example),
+            _server_baselines_example(),
+        )
+        return ExampleTexts(header, f"{head}\n{server}", _exact_unlearning_lines(exact))
+
+
+def _exact_unlearning_lines(result: "ProtocolComparison") -> list[str]:
+    from dfl_unlearn.reporting.results.protocol_comparison import comparison_tables
+    from dfl_unlearn.reporting.terminal import table_lines
+
+    table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
+    heading = (
+        "EXACT UNLEARNING from a least-squares model with one-shot-newton (baseline: "
+        "fast-retrain)"
+    )
+    return [heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)]
+
+
+def _describe_one_shot(result: "ProtocolComparison") -> str:
+    """Describe the one-shot update and whether it equals the retrained model."""
+    outcome = result["one-shot-newton"]
+    assert outcome.reference is not None
+    equal = outcome.state.params.equal(outcome.reference.state.params)
+    return (
+        "With one-shot-newton, peer 3 subtracted its samples from the precomputed XᵀX "
+        f"and Xᵀy, and broadcast the new model in {outcome.cost.messages} messages. "
+        f"That model {'is bitwise equal to' if equal else 'DIFFERS from'} the "
+        "retrained model."
+    )
+
+
+def _source_code(example: "Callable[[], ProtocolComparison]") -> str:
+    body = textwrap.dedent(inspect.getsource(example).partition("\n")[2])
+    return body.replace("return ", "result = ").strip()
+
+
+def _exact_unlearning_example() -> "ProtocolComparison":
+    from dfl_unlearn import (
+        ForgetRequest,
+        PeerData,
+        Trigger,
+        backdoored,
+        compare,
+        simulate,
+    )
+
+    data = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
+    trigger = Trigger(size=2, corner="top-left")
+    data, _ = backdoored(data, peer=3, fraction=0.5, trigger=trigger, target=0)
+    run = simulate("ring", data.with_features("random"), "ridge-head")
+    names = ["one-shot-newton", "fine-tune", "fast-retrain"]
+    return compare(run, ForgetRequest.whole_peer(3), names)
+
+
+def _server_baselines_example() -> "ProtocolComparison":
+    from dfl_unlearn import (
+        ForgetRequest,
+        LocalSteps,
+        PeerData,
+        SimulationConfig,
+        Trigger,
+        backdoored,
+        compare,
+        simulate,
+    )
+
+    data = PeerData.load("digits", peers=8)
+    data, _ = backdoored(data, trigger=Trigger(size=2), target=0, fraction=0.8, peer=3)
+    config = SimulationConfig(rounds=40, local=LocalSteps(steps=8, learning_rate=0.3))
+    run = simulate("server", data, "logistic", config)
+    names = ["fed-eraser", "fed-recovery", "projected-ascent", "retrain"]
+    return compare(run, ForgetRequest.whole_peer(3), names)
+
+
+def _head_on_features_example() -> "ProtocolComparison":
+    from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
+
+    data = PeerData.load("digits", peers=4).with_features("random", width=200)
+    run = simulate("ring", data, "head", rounds=30)
+    return compare(run, ForgetRequest.class_(3), ["newton-fisher", "retrain"])
+
+
+if __name__ == "__main__":
+    sys.stdout.write(f"{json.dumps(run_examples())}\n")
+    sys.stdout.flush()
