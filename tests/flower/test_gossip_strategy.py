@@ -3,12 +3,14 @@
 import types
 
 import numpy as np
+import psutil
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
 from dfl_unlearn import errors, load_topology
+from dfl_unlearn.engine.ray.health_and_shutdown import ignore_leak_warnings
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.flower import Gossip, _compat
 from tests.flower_apps import DIGITS, PATH_OF_FOUR, client, descends, started
@@ -80,6 +82,11 @@ def test_flowers_own_engine_gives_the_numbers_found_by_hand(monkeypatch):
     gossip, server = Gossip("path"), ServerApp()
     server.main()(lambda grid, _: gossip.start(grid, ArrayRecord([np.zeros(1)]), 2))
     one = {"client_resources": {"num_cpus": 1, "num_gpus": 0}}
-    with ray_session(1), _compat.as_server_task():
+    before = set(psutil.Process().children())
+    # Flower shuts Ray down itself, and Ray drops its processes without waiting.
+    with ray_session(1), _compat.as_server_task(), ignore_leak_warnings():
+        started_by_ray = set(psutil.Process().children()) - before
         run_simulation(server, client(), 4, backend_config=one)
+    assert started_by_ray
+    assert psutil.wait_procs(started_by_ray, timeout=60)[1] == []
     assert gossip.rows[:, 0] == pytest.approx(PATH_OF_FOUR[1], rel=1e-12)
