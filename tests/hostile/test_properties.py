@@ -223,6 +223,22 @@ def test_any_configuration_is_a_run_or_a_named_error(tmp_path, tables):
     assert check(tables, tmp_path) in ENDS
 
 
+@pytest.mark.filterwarnings("ignore:overflow encountered:RuntimeWarning")
+@pytest.mark.parametrize("trainer", ["d-sgd", "gradient-tracking"])
+@pytest.mark.parametrize("rate", [1e39, 1e308])
+def test_a_learning_rate_beyond_float32_is_a_named_error(trainer, rate):
+    training = {"local": {"learning_rate": rate}, "trainer": {"use": trainer}}
+    tables = {
+        "topology": {"use": "complete", "n": 2},
+        "data": {"use": "gaussian-classes", "per_class": 1, "dim": 1},
+        "model": {"use": "logistic"},
+        "training": {"rounds": 1, **training},
+    }
+    experiment = read_experiment(tables)
+    with pytest.raises(DflUnlearnError, match=r"finite.*learning.rate"):
+        simulate(*build_parts(experiment), experiment.training)
+
+
 @pytest.mark.chaos
 @pytest.mark.filterwarnings("ignore:overflow encountered:RuntimeWarning")
 @settings(HALF, max_examples=5000)

@@ -153,5 +153,7 @@ class ChunkExecutor:
             return Report(*self.work.dp_sgd_round(t, self.chunk, params))
 
     def rate(self, t: int) -> float:
-        """Return the learning rate of round t."""
-        return self.config.local.rate(t, self.config.rounds)
+        """Return the learning rate of round t; infinity if it overflows the dtype."""
+        rate = self.config.local.rate(t, self.config.rounds)
+        # PyTorch rejects such a factor, whereas infinity is reported as divergence.
+        return rate if rate <= torch.finfo(self.config.torch_dtype).max else torch.inf
