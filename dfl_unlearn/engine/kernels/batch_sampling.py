@@ -383,14 +383,18 @@ class BatchPlan:
         """Draw the permutations of the epochs that the given peers enter."""
         held = self._sizes[peers] > 0
         peers, epochs = peers[held], epochs[held]
-        for epoch in np.unique(epochs):
+        for epoch in sorted(set(epochs.tolist())):
             entering = np.sort(peers[epochs == epoch])
             begin = int(self._offsets[entering[0]])
             end = int(self._offsets[entering[-1] + 1])
             if self._unit_peers == self._block_peers:
-                uniforms = self._block_uniforms(entering, int(epoch))
+                uniforms = self._block_uniforms(entering, epoch)
             else:
-                uniforms = self._unit_uniforms(entering, int(epoch), begin, end)
+                uniforms = self._unit_uniforms(entering, epoch, begin, end)
+            self._epoch[entering] = epoch
+            if len(entering) == 1:  # usual if the peers' sizes differ
+                self._order[begin:end] = begin + _argsort_uniforms(uniforms[None])[0]
+                continue
             sizes = self._sizes[entering][:, None]
             starts = self._offsets[entering][:, None]
             places = np.arange(sizes.max())
@@ -405,7 +409,6 @@ class BatchPlan:
                     np.where(filled, uniforms[rows - begin], 1.0)
                 )
                 self._order[rows[filled]] = (starts + inside)[filled]
-            self._epoch[entering] = epoch
 
 
 def _argsort_uniforms(uniforms: NDArray[np.float64]) -> NDArray[np.int64]:

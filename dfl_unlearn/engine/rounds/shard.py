@@ -430,26 +430,22 @@ class Shard:
     def _set_links(self, links: ShardLinks) -> None:
         places = np.searchsorted(links.held, links.own)
         self._links, self._places = links, places
-        self._mixing = [
-            (slice(int(places[peers.start]), int(places[peers.stop - 1]) + 1), weights)
-            for peers, weights in zip(
-                self._peers, self._mixing_weights_by_block(links), strict=True
-            )
-        ]
+        dtype, rows = self._config.torch_dtype, links.weights
+        blocks: Sequence[Tensor | DeviceWeights]
         # One product reads each row once, not once per block with a neighbour of it.
         self._all_at_once: tuple[slice, Tensor] | None = None
-        plain = self._config.device == "cpu" and self._model.mix_block is None
-        if plain and len(links.own) == len(links.held) <= _MIXED_AT_ONCE:
-            weights = as_csr(links.weights.copy(), self._config.torch_dtype)
-            self._all_at_once = slice(0, len(places)), weights
-
-    def _mixing_weights_by_block(
-        self, links: ShardLinks
-    ) -> Sequence[Tensor | DeviceWeights]:
-        dtype, rows = self._config.torch_dtype, links.weights
-        if self._config.device == "cpu":  # a worker's links are read-only
-            return row_blocks(as_csr(rows.copy(), dtype), self._peers)
-        return [DeviceWeights(rows[each], dtype, self._device) for each in self._peers]
+        if self._config.device == "cpu":
+            whole = as_csr(rows.copy(), dtype)  # a worker's links are read-only
+            blocks = row_blocks(whole, self._peers)
+            plain = self._model.mix_block is None
+            if plain and len(links.own) == len(links.held) <= _MIXED_AT_ONCE:
+                self._all_at_once = slice(0, len(places)), whole
+        else:
+            blocks = [DeviceWeights(rows[p], dtype, self._device) for p in self._peers]
+        self._mixing = [
+            (slice(int(places[peers.start]), int(places[peers.stop - 1]) + 1), weights)
+            for peers, weights in zip(self._peers, blocks, strict=True)
+        ]
 
     def _zeros(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
         return allocate_uninitialized(shape, dtype, self._device).zero_()

@@ -112,12 +112,12 @@ APART double squared(const REAL *x, int64_t count)
 
 /* ---- inner products of rows ---- */
 
-/* Return whether any bit of `vectors` consecutive vectors is set. */
-INLINE int any_set(const REAL *x, const int vectors)
+/* Return whether any bit of a vector is set. */
+INLINE int any_set(const REAL *x)
 {
     typedef uint64_t pair __attribute__((vector_size(16), aligned(4), may_alias));
     pair bits = {0};
-    for (int i = 0; i < vectors * BYTES / 16; i++)
+    for (int i = 0; i < BYTES / 16; i++)
         bits |= ((const pair *)x)[i];
     return (bits[0] | bits[1]) != 0;
 }
@@ -131,7 +131,7 @@ APART int list_nonzero(int64_t rows, Rows a, int64_t size, int32_t *lists)
         for (int64_t f = 0; f + LANES <= size; f += LANES) {
             int set = 0;
             for (int k = 0; k < DEEP; k++)
-                set |= any_set(a[i + k] + f, 1);
+                set |= any_set(a[i + k] + f);
             lists[count] = f, count += set;
         }
         lists[count] = size;
