@@ -186,6 +186,16 @@ def test_parquet_gives_back_the_frame(tmp_path):
     pd.testing.assert_frame_equal(read, t.frame)
 
 
+@pytest.mark.parametrize("repeats", [0, 1, 3])
+def test_parquet_keeps_text_and_marks_only_missing_values_as_null(repeats, tmp_path):
+    from pyarrow.parquet import read_table
+
+    cases, values = ["ε = 1", "", "日本"] * repeats, [0.5, None, float("inf")] * repeats
+    t = table(*(row(case=c, value=v) for c, v in zip(cases, values, strict=True)))
+    read = read_table(t.to_parquet(tmp_path / "t.parquet")).to_pydict()
+    assert (read["case"], read["value"]) == (cases, values)
+
+
 def test_the_text_shows_the_worlds_the_worst_peer_and_the_spread():
     t = table(
         *measured(

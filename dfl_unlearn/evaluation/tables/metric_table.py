@@ -307,14 +307,30 @@ def _parquet_bytes(cells: Mapping[str, list[Any]]) -> bytes:
     import pyarrow as pa
     from pyarrow.parquet import write_table
 
-    kinds = dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
-    arrays = {
-        name: pa.array(column, kinds.get(name, pa.large_string()), from_pandas=True)
-        for name, column in cells.items()
-    }
+    arrays = [_arrow_column(name, column) for name, column in cells.items()]
     buffer = pa.BufferOutputStream()
-    write_table(pa.table(arrays), buffer)
+    write_table(pa.Table.from_arrays(arrays, list(cells)), buffer)
     return bytes(buffer.getvalue())
+
+
+def _arrow_column(name: str, column: list[Any]) -> Any:
+    """Convert a column, with null for NaN; ``pyarrow.array`` would import pandas."""
+    import numpy as np
+    import pyarrow as pa
+
+    parts: list[Any]  # Arrow's layout: the mask of valid cells, then the contents
+    if name in INTEGER_COLUMNS:
+        kind, parts = pa.int64(), [None, np.array(column, np.int64)]
+    elif name == "value":
+        values = np.array(column, np.float64)
+        valid = np.packbits(~np.isnan(values), bitorder="little")
+        kind, parts = pa.float64(), [valid, values]
+    else:
+        texts = list(map(str.encode, column))
+        ends = np.cumsum([0, *map(len, texts)], dtype=np.int64)
+        kind, parts = pa.large_string(), [None, ends, b"".join(texts)]
+    buffers = [None if part is None else pa.py_buffer(part) for part in parts]
+    return pa.Array.from_buffers(kind, len(column), buffers)
 
 
 def _format_csv_column(name: str, column: list[Any]) -> Iterable[str]:
