@@ -120,13 +120,23 @@ def percent_axis(axes: Axes, which: str = "y") -> None:
     axis.set_major_formatter(FuncFormatter(lambda value, _: percent(value)))
 
 
+class _VisibleLogTicks(LogLocator):
+    """Omits the ticks of the decades outside the axis, which are slow to create."""
+
+    def tick_values(self, vmin: float, vmax: float) -> Sequence[float]:
+        low, high = sorted((vmin, vmax))
+        ticks = super().tick_values(vmin, vmax)
+        return [tick for tick in ticks if low / 1.001 <= tick <= high * 1.001]
+
+
 def log_axis(axes: Axes, which: str = "x", unit: Any = format_count) -> None:
     """Make an axis logarithmic, with plain numbers instead of powers."""
     axis = axes.yaxis if which == "y" else axes.xaxis
     (axes.set_yscale if which == "y" else axes.set_xscale)("log")
     low, high = sorted(axis.get_view_interval())
     few = np.log10(max(high, 1e-300) / max(low, 1e-300)) < 1.5
-    axis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0) if few else (1.0,)))
+    axis.set_major_locator(_VisibleLogTicks(subs=(1.0, 2.0, 5.0) if few else (1.0,)))
+    axis.set_minor_locator(_VisibleLogTicks(subs="auto"))
     axis.set_major_formatter(FuncFormatter(lambda value, _: unit(value)))
     axis.set_minor_formatter(NullFormatter())
 

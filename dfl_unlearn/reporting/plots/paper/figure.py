@@ -6,7 +6,7 @@ Plot functions may receive any figure, so they use the functions below for acces
 
 import io
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -14,6 +14,7 @@ import numpy as np
 from matplotlib import rc_context, rcParams
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
+from matplotlib.axis import Axis
 from matplotlib.backend_bases import RendererBase
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
@@ -53,10 +54,11 @@ _PAGE = 9.25  # inches of text on a page
 
 Rows = Iterable[Mapping[str, Any]]
 # Omit dates and program names so that equal figures give identical files.
-_STAMPS: dict[Format, dict[str, None]] = {
-    "png": {"Software": None},
-    "svg": {"Date": None},
-    "pdf": {"CreationDate": None, "Creator": None, "Producer": None},
+_SAVE_OPTIONS: dict[Format, dict[str, Any]] = {
+    # Level 3 takes under half the time of the default, for files 8 % larger.
+    "png": {"metadata": {"Software": None}, "pil_kwargs": {"compress_level": 3}},
+    "svg": {"metadata": {"Date": None}},
+    "pdf": {"metadata": {"CreationDate": None, "Creator": None, "Producer": None}},
 }
 _VECTOR_STYLE: Any = {key: STYLE[key] for key in ("svg.hashsalt", "pdf.fonttype")}
 
@@ -324,8 +326,18 @@ def filled(
         figure.set_size_inches(sheet.width or width, sheet.height or height)
         if not figure.get_suptitle():
             add_title(figure, "")
-        texts += (text.get_text() for text in figure.findobj(Text))
+        texts += _shown_texts(figure)
     return figure
+
+
+def _shown_texts(artist: Artist) -> Iterator[str]:
+    """Yield an artist's texts; unlike ``findobj``, create no ticks on hidden axes."""
+    if isinstance(artist, Text):
+        yield artist.get_text()
+    hidden = isinstance(artist, Axes) and not artist.axison
+    for child in artist.get_children():
+        if not (hidden and isinstance(child, Axis)):
+            yield from _shown_texts(child)
 
 
 def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:
@@ -337,5 +349,5 @@ def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:
     buffer = io.BytesIO()
     own = figure.sheet.style if isinstance(figure, PaperFigure) else _VECTOR_STYLE
     with rc_context(own), frozen_layout(figure):
-        figure.savefig(buffer, format=format, dpi=dpi, metadata=_STAMPS[format])
+        figure.savefig(buffer, format=format, dpi=dpi, **_SAVE_OPTIONS[format])
     return buffer.getvalue()
