@@ -4,6 +4,7 @@ Heavy libraries are imported inside the commands to keep ``--help`` fast. Errors
 printed without a traceback, and the process exits with the code of their class.
 """
 
+import atexit
 import errno
 import gc
 import inspect
@@ -17,6 +18,7 @@ from typer.core import TyperArgument, TyperCommand, TyperOption
 from dfl_unlearn import __version__
 from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
 from dfl_unlearn._core.progress import showing_progress
+from dfl_unlearn._core.second_process import FORK_ALLOWED
 from dfl_unlearn.cli.commands import (
     audit,
     benchmark,
@@ -35,9 +37,12 @@ from dfl_unlearn.cli.commands import (
 )
 from dfl_unlearn.cli.import_user_components import import_file
 from dfl_unlearn.cli.output import common, logs_to_stderr, print_error, printable_lines
+from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, ResourceError
 
 __all__ = ["app", "main"]
+
+_OWN_PROCESS = "own process"  # running as a program, not called from other code
 
 
 class _Command(TyperCommand):
@@ -62,10 +67,23 @@ class _Command(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         common.debug = bool(ctx.params.get("debug"))
-        for file in ctx.params.pop("imports", None) or ():
+        files = ctx.params.pop("imports", None) or ()
+        for file in files:
             import_file(file)
+        if ctx.obj == _OWN_PROCESS and self.name == "demo" and not files:
+            _tune_process_for_demo()
         with showing_progress(not any(map(ctx.params.get, ("quiet", "as_json")))):
             return super().invoke(ctx)
+
+
+def _tune_process_for_demo() -> None:
+    """Allow a second process, and skip garbage collection, also at exit.
+
+    Other commands may run for long, or run users' code with threads and open files.
+    """
+    FORK_ALLOWED.set(cores() > 1)
+    gc.disable()
+    atexit.register(gc.freeze)
 
 
 app = typer.Typer(
@@ -96,13 +114,14 @@ app.command(cls=_Command)(ledger.ledger)
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the command line on ``arguments``, by default ``sys.argv[1:]``."""
-    if arguments is None:  # running as a program, not called from other code
+    caller = _OWN_PROCESS if arguments is None else None
+    if caller == _OWN_PROCESS:
         # Collecting garbage among the imported libraries slows start-up.
         gc.set_threshold(200_000)
     try:
         _reject_control_characters(sys.argv[1:] if arguments is None else arguments)
         with logs_to_stderr(), raise_on_signals():
-            app(args=arguments, standalone_mode=True)
+            app(args=arguments, standalone_mode=True, obj=caller)
     except DflUnlearnError as error:
         if common.debug:
             raise

@@ -1,17 +1,9 @@
 """The demo's additional examples, which run beside its main experiment."""
 
 import inspect
-import json
-import os
-import subprocess
-import sys
 import textwrap
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
-
-from dfl_unlearn.engine.available_resources import cores
 
 if TYPE_CHECKING:
     from dfl_unlearn.experiment.compare_protocols import ProtocolComparison
@@ -24,37 +16,6 @@ class ExampleTexts(NamedTuple):
     header: str
     sections: str
     terminal_lines: list[str]
-
-
-@contextmanager
-def examples_in_background() -> Iterator[Callable[[], ExampleTexts]]:
-    """Start the examples in a second process; yield a function that waits for them.
-
-    With one core, or if that process fails, the function runs the examples itself.
-    """
-    with ExitStack() as stack:
-        process = None
-        if cores() > 1:
-            path = os.pathsep.join(map(os.path.abspath, sys.path))
-            with suppress(OSError):
-                process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", __name__],
-                    env=os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1"},
-                    stdin=subprocess.DEVNULL,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.DEVNULL,
-                )
-                stack.enter_context(process)
-                stack.callback(process.kill)
-
-        @cache
-        def result() -> ExampleTexts:
-            if process is not None and process.stdout is not None:
-                with suppress(ValueError):  # no output, or an incomplete one
-                    return ExampleTexts(*json.loads(process.stdout.readline()))
-            return run_examples()
-
-        yield result
 
 
 def for_report(examples: Callable[[], ExampleTexts]) -> "Iterator[Example]":
@@ -175,8 +136,3 @@ def _head_on_features_example() -> "ProtocolComparison":
     data = PeerData.load("digits", peers=4).with_features("random", width=200)
     run = simulate("ring", data, "head", rounds=30)
     return compare(run, ForgetRequest.class_(3), ["newton-fisher", "retrain"])
-
-
-if __name__ == "__main__":
-    sys.stdout.write(f"{json.dumps(run_examples())}\n")
-    sys.stdout.flush()

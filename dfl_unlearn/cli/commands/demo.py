@@ -1,11 +1,12 @@
 """``dfl-unlearn demo``: a first experiment that needs no configuration file."""
 
-from functools import partial
+from functools import cache, partial
 from typing import Annotated
 
 import typer
 
-from dfl_unlearn.cli.demo_examples import examples_in_background, for_report
+from dfl_unlearn._core.second_process import computed_ahead
+from dfl_unlearn.cli.demo_examples import for_report, run_examples
 from dfl_unlearn.cli.locate_and_run import (
     RayOptions,
     run_and_print,
@@ -56,16 +57,17 @@ def demo(
     [bold]report.html[/bold] to [bold]runs/demo[/bold].
     """
     set_common_options(runs, as_json, quiet, debug)
-    with examples_in_background() as examples:
-        from dfl_unlearn.experiment import DEMO, read_experiment, run_experiment
+    from dfl_unlearn.experiment import DEMO, read_experiment, run_experiment
 
-        experiment = read_experiment({**DEMO, "name": name})
-        remote = RayOptions(ray_address, ray_allow_remote)
-        experiment = with_execution_options(
-            experiment, engine, workers, remote, allow_large=allow_large
-        )
-        if not as_json:
-            print_info(_INTRODUCTION)
+    experiment = read_experiment({**DEMO, "name": name})
+    remote = RayOptions(ray_address, ray_allow_remote)
+    experiment = with_execution_options(
+        experiment, engine, workers, remote, allow_large=allow_large
+    )
+    if not as_json:
+        print_info(_INTRODUCTION)
+    with computed_ahead(run_examples) as ahead:
+        examples = cache(lambda: ahead() or run_examples())
         run_and_print(
             experiment,
             page=True,

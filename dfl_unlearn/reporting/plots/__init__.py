@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file, writing
 from dfl_unlearn._core.progress import counted, phase
+from dfl_unlearn._core.second_process import computed_ahead
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.reporting.plots.formats import FORMATS, Format, Size
@@ -184,20 +185,26 @@ def save_figures(
     folder = Path(folder)
     with writing(folder):
         folder.mkdir(parents=True, exist_ok=True)
-    written = []
-    chosen = list(plots.names() if names == "all" else names)
-    for name in counted(chosen, "drawing", "figures"):
+
+    def files_of(name: str) -> list[tuple[Path, bytes]]:
         try:
             figure = draw(name, view)
         except MissingInputError as error:
             if names != "all":
                 raise
             _LOG.info("%s: skipped, %s", name, error)
-            continue
-        for format in formats:
-            path = folder / f"{name}.{format}"
-            write_file(path, render(figure, format))
-            written.append(path)
+            return []
+        return [(folder / f"{name}.{kind}", render(figure, kind)) for kind in formats]
+
+    written = []
+    chosen = list(plots.names() if names == "all" else names)
+    later = chosen[(len(chosen) + 1) // 2 :]
+    with computed_ahead(lambda: {name: files_of(name) for name in later}) as ahead:
+        for name in counted(chosen, "drawing", "figures"):
+            ready = ahead() if name in later else None
+            for path, content in ready[name] if ready else files_of(name):
+                write_file(path, content)
+                written.append(path)
     return tuple(written)
 
 
