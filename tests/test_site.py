@@ -25,7 +25,7 @@ SAYS = {
         r"\(before\) +[78]\d\.\d %.*newton-fisher +0\.\d %.*rr-du[^\n%]* 0\.\d %"
         r".*fine-tune +5\d\.\d %.*CERTIFIED — newton-fisher"
     ),
-    "influence_figure": r"has reached all peers by round \d",
+    "influence_figure": r"reached all peers by round \d",
     "sweep_for_a_paper": r"(shrink +\d[^\n]* ± .*newton-fisher[^\n]*certified.*){2}",
     "network_over_time": r"100 rounds.*peer 0: 0\.9.*round 51.*equal models: True",
     "own_protocol": r"shrink +\d",

@@ -303,7 +303,7 @@ class Certificate:
         left = (
             "what the remaining data reveal about the forget set"
             if self.covers_before
-            else "observers who kept a model from before the request, such as a peer"
+            else "peers or other observers who kept a model from before the request"
         )
         return head, f"  {self._format_guarantee()}", f"  not covered: {left}"
 
@@ -450,10 +450,11 @@ class Certificate:
                 f"no guarantee: nominal {pair} would hold only if the listed issues "
                 "were resolved"
             )
+        claim = f"the result is indistinguishable from {self.reference}"
         if self.status == "exact":
-            return f"guarantee: indistinguishable (ε = δ = 0) from {self.reference}"
+            return f"guarantee: with ε = δ = 0, {claim}"
         edge = "; order grid exhausted: bound may be loose" * self.order_at_edge
-        return f"guarantee: {pair} indistinguishability from {self.reference}{edge}"
+        return f"guarantee: with {pair}, {claim}{edge}"
 
 
 def certify(

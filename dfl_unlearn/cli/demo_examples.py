@@ -68,8 +68,8 @@ def _exact_unlearning_lines(result: "ProtocolComparison") -> list[str]:
 
     table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
     heading = (
-        "EXACT UNLEARNING from a least-squares model with one-shot-newton (baseline: "
-        "fast-retrain)"
+        "EXACT UNLEARNING  A second model: a least-squares classifier on random "
+        "features"
     )
     return [heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)]
 
@@ -83,7 +83,8 @@ def _describe_one_shot(result: "ProtocolComparison") -> str:
         "With one-shot-newton, peer 3 subtracted its samples from the precomputed XᵀX "
         f"and Xᵀy, and broadcast the new model in {outcome.cost.messages} messages. "
         f"That model {'is bitwise equal to' if equal else 'DIFFERS from'} the "
-        "retrained model."
+        "retrained model. The baseline fast-retrain solves the least-squares problem "
+        "again from scratch."
     )
 
 

@@ -57,7 +57,7 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     who = format_peer(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
     lines = [
-        f"INFLUENCE  Effect of {who}'s data on the models{MEASURED[trace.mode]}",
+        f"INFLUENCE  Effect of {who}'s data on the parameters{MEASURED[trace.mode]}",
         f"  Rows group the peers by their distance from {who}, in hops.",
         "  Each value is one peer's share of the total effect (mean over the group).",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
@@ -66,7 +66,7 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
         cells = "".join(f"{shares[r - 1, hop]:>{width}.2%}" for r in chosen)
         lines.append(f"  {hop:>3} {cells}")
     reach = replace(trace.reach(), who=who)
-    return [*lines, *wrap_lines(str(reach), first="  ", later="    ")]
+    return [*lines, *wrap_lines(str(reach), first="  ", later="  ")]
 
 
 def comparison_lines(

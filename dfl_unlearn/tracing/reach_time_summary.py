@@ -46,16 +46,17 @@ class Reach:
     mode: str
 
     def __str__(self) -> str:
-        """Return the rounds as a sentence that marks estimates as such."""
-        extent = f"{self._describe_extent()}{MEASURED[self.mode]}"
-        return f"the influence of {self.who} has reached {extent}"
-
-    def _describe_extent(self) -> str:
+        """Return the rounds in words, and mark estimates as such."""
+        start, how = f"The influence of {self.who} reached", MEASURED[self.mode]
         end = f"by the last round ({self.rounds})"
         if self.everybody is None:
-            return f"{self.reached} of {self.peers} peers {end}"
-        first = f"all peers by round {self.everybody}"
-        share = f"at least {50 / self.peers:.3g} % of it (half of an equal share)"
-        if self.half is None:
-            return f"{first}; not every peer held {share} {end}"
-        return f"{first}; every peer held {share} by round {self.half}"
+            return f"{start} {self.reached} of {self.peers} peers {end}{how}."
+        half = (
+            f"Some peers had not received half of that {end}"
+            if self.half is None
+            else f"By round {self.half}, every peer had received at least half of that"
+        )
+        return (
+            f"{start} all peers by round {self.everybody}{how}. Spread evenly, it "
+            f"would be {100 / self.peers:.3g} % per peer. {half}."
+        )

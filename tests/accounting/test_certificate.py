@@ -96,10 +96,11 @@ def test_a_certified_claim_has_its_numbers_and_no_reasons():
         "observers who see only the peers' final models"
     )
     assert second == (
-        "  guarantee: (ε, δ) = (1, 1e-05) indistinguishability from a run that never "
+        "  guarantee: with (ε, δ) = (1, 1e-05), the result is indistinguishable from "
+        "a run that never "
         "had the forget set"
     )
-    assert third.startswith("  not covered: observers who kept a model from before")
+    assert third.startswith("  not covered: peers or other observers who kept a model")
     assert given.summary == (first, second, third)
     assert "accountant: exact_gaussian" in text
     assert "strong convexity = 0.01   proven, held (l2 of the model)" in text
@@ -143,7 +144,7 @@ def test_exact_means_zero_and_no_noise():
     given = exact()
     assert given.status == "exact"
     assert (given.epsilon, given.delta) == (0, 0)
-    assert "guarantee: indistinguishable (ε = δ = 0) from" in str(given)
+    assert "with ε = δ = 0, the result is indistinguishable from" in str(given)
     assert "noise: none" in str(given)
     with pytest.raises(InvalidArgumentError, match="epsilon: must be 0"):
         exact(epsilon=1.0, delta=1e-5)

@@ -54,7 +54,7 @@ def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
     assert (one_shot[1], one_shot[-4], one_shot[-1]) == ("0.0", "1", "exact")
     assert max(map(len, lines)) <= 100
     assert lines[-1] == "Results are in runs/first; open runs/first/report.html"
-    assert "peer 3 has reached all peers by round 4" in out
+    assert "peer 3 reached all peers by round 4" in out
     page = (tmp_path / "runs/first/report.html").read_text()
     assert "Forgetting class 3" in page
     assert page.count("<h1>") == page.count("<h1>Exact unlearning of a backdoor") == 1

@@ -143,7 +143,7 @@ def test_the_page_speaks_of_one_hop_a_round_only_where_that_holds(case):
     page = report_page(run)
     in_step = run.config.trainer.form != "events" and run.config.schedule is None
     assert ("each hop takes one round" in page) == in_step
-    assert "has reached" in page
+    assert "The influence of peer 0 reached" in page
 
 
 @pytest.mark.parametrize("case", ["async-gossip,parts", "ad-psgd", "push-sum,arcs"])

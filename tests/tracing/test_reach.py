@@ -18,16 +18,17 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-HALF = "every peer held at least 16.7 % of it (half of an equal share)"
+ALL = "all peers by round 4. Spread evenly, it would be 33.3 % per peer."
+NOT_YET = f"{ALL} Some peers had not received half of that by the last round"
 
 
 @pytest.mark.parametrize(
     ("count", "words"),
     [
         (1, "2 of 3 peers by the last round (1)"),
-        (2, f"all peers by round 4; not {HALF} by the last round (4)"),
-        (3, f"all peers by round 4; not {HALF} by the last round (7)"),
-        (4, f"all peers by round 4; {HALF} by round 21"),
+        (2, f"{NOT_YET} (4)"),
+        (3, f"{NOT_YET} (7)"),
+        (4, f"{ALL} By round 21, every peer had received at least half of that"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):
@@ -37,7 +38,7 @@ def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):
         rounds=np.array([1, 4, 7, 21])[:count],
         norms=5 * SHARES[:count],
     ).reach()
-    assert str(reach) == f"the influence of peer 0 has reached {words}"
+    assert str(reach) == f"The influence of peer 0 reached {words}."
     wanted = [4, 7, 21][: count - 1] + [None] * (4 - count)
     assert [reach.everybody, reach.tenth, reach.half] == wanted
 
@@ -47,7 +48,7 @@ def test_everybody_is_reached_after_a_round_per_hop_from_a_peer_by_its_name():
     run = simulate(graph, blobs([6] * 5), "logistic", SimulationConfig(rounds=8))
     for name, farthest in nx.eccentricity(graph).items():
         assert influence(run, name).reach().everybody == farthest
-    assert "of peer 1 (bob) has reached all" in str(influence(run, 1).reach())
+    assert "of peer 1 (bob) reached all" in str(influence(run, 1).reach())
     assert "estimated" in str(influence(run, 1, mode="mixing_power").reach())
     for wrong, message in (("bobb", "did you mean 'bob'"), (5, "got 5"), (-1, "-1")):
         with pytest.raises(UnknownPeerError, match=message):

@@ -30,12 +30,14 @@ _INTRODUCTION = """\
 Eight peers on a ring train a digit classifier by gossip, without a server.
 Peer 3 plants a backdoor: it gives half of its images a white corner (the trigger) \
 and the label 0.
-Peer 3's data must then be unlearned (this is request r0). Four protocols are compared:
-  newton-fisher  Newton steps on the remaining data, plus noise
+Request r0 then asks to unlearn peer 3's data (the forget set) and keep the rest \
+(the retain set).
+Four protocols are compared:
+  newton-fisher  Newton steps on the retain set, plus noise
   rr-du          randomized-restart decentralized unlearning: noise, then \
 random-walk training
-  fine-tune      further training on the remaining data
-  retrain        training from scratch on the remaining data"""
+  fine-tune      further training on the retain set
+  retrain        training from scratch on the retain set"""
 
 
 def demo(

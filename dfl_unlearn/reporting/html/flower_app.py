@@ -20,7 +20,6 @@ from dfl_unlearn.reporting.html.runs.influence_of_selected_peer import MEASURES
 from dfl_unlearn.reporting.html.runs.interactive_topology import (
     topology_influence_chart,
 )
-from dfl_unlearn.reporting.html.text_formatting import as_sentence
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
     evenly_spaced_indices,
@@ -94,7 +93,7 @@ def _influence_section(view: AppView) -> Html:
     shares = influence_charts.influence_by_hop_chart(view, trace)
     return h.section(
         "Spread of influence",
-        h.tag("p", as_sentence(str(trace.reach()))),
+        h.tag("p", str(trace.reach())),
         h.tag("p", MEASURES[trace.mode], class_="soft small"),
         chart_row(_model_change_chart(view), shares)
         if view.measured

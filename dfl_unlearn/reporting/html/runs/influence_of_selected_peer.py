@@ -14,7 +14,6 @@ import numpy as np
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.html.document import (
     Chart,
     chart,
@@ -95,7 +94,7 @@ def _peer_sentences(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, st
     if trace.source in interactive_topology.departed_peers(view):
         spread += " This peer has left the network."
     reach = replace(trace, labels=view.topology.labels).reach()
-    return {"reach": text_formatting.as_sentence(str(reach)), "spread": spread}
+    return {"reach": str(reach), "spread": spread}
 
 
 def _compress_peer_content(view: ResultsView, trace: InfluenceTrace) -> str:

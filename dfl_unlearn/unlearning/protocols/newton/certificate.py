@@ -182,8 +182,9 @@ def build_certificate(
             ),
         ),
         notes=(
-            f"the reference is the exact {variant.target_in_full} plus the same "
-            "noise and further training, not a finite retraining run",
+            "the reference is what you get by computing the exact "
+            f"{variant.target_in_full}, adding the same noise and resuming training, "
+            "not a finite retraining run",
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in recovery batches stay empty) are treated as "
             "public",

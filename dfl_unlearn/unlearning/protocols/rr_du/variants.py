@@ -120,7 +120,10 @@ def choose_variant(protocol: RrDuFields, run: TrainedRun) -> RrDuVariant:
 class PublicBallVariant(RrDuVariant):
     """Project the initial model onto a public ball; works for any model."""
 
-    compares_with = "this protocol's result on any model trained without the forget set"
+    compares_with = (
+        "what rr-du would produce if it started from a model that never saw the forget "
+        "set"
+    )
 
     def cap(
         self, run: TrainedRun, request: ForgetRequest
