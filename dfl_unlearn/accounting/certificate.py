@@ -60,7 +60,8 @@ SEES: dict[Scope, str] = {
     "release": "observers who see only one peer's final model",
     "joint": "observers who see only the peers' final models",
     "view": "observers who see only one peer's incoming messages after the request",
-    "view_joint": "observers who see only the messages sent after the request",
+    "view_joint": "observers who see every message sent after the request, but nothing "
+    "earlier",
     "transcript": "observers who see only the transcript of the token walk",
 }
 """The observers that a guarantee protects against, by scope."""
@@ -86,7 +87,7 @@ _PARTITION = (
 )
 NEVER_HAD = "a run that never had the forget set"
 EMPTY_POSITIONS = (
-    "retraining that keeps the original batch schedule but skips the forgotten samples"
+    "a rerun of the original training that leaves the forget set out of each batch"
 )
 """The reference of training that keeps the batches and steps of the stored samples."""
 _REFERENCE = re.compile(r"(?:the reference is|compares with) (.+?)(?:;|, not |$)")

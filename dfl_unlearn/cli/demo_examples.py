@@ -71,7 +71,11 @@ def _exact_unlearning_lines(result: "ProtocolComparison") -> list[str]:
         "EXACT UNLEARNING  A second model: a least-squares classifier on random "
         "features"
     )
-    return [heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)]
+    return [
+        heading,
+        *table,
+        *textwrap.wrap(_describe_one_shot(result), 100, break_on_hyphens=False),
+    ]
 
 
 def _describe_one_shot(result: "ProtocolComparison") -> str:

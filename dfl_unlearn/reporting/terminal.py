@@ -57,14 +57,15 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     who = format_peer(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
     lines = [
-        f"INFLUENCE  Effect of {who}'s data on the parameters{MEASURED[trace.mode]}",
+        f"INFLUENCE  How {who}'s data affected the models{MEASURED[trace.mode]}",
         f"  Rows group the peers by their distance from {who}, in hops.",
-        "  Each value is one peer's share of the total effect (mean over the group).",
-        "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
+        f"  Values show how much of {who}'s total influence an average peer in the "
+        "group holds.",
+        "  hops peers" + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):
         cells = "".join(f"{shares[r - 1, hop]:>{width}.2%}" for r in chosen)
-        lines.append(f"  {hop:>3} {cells}")
+        lines.append(f"  {hop:>4} {(trace.hops == hop).sum():>5}{cells}")
     reach = replace(trace.reach(), who=who)
     return [*lines, *wrap_lines(str(reach), first="  ", later="  ")]
 

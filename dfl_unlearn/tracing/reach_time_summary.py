@@ -51,12 +51,13 @@ class Reach:
         end = f"by the last round ({self.rounds})"
         if self.everybody is None:
             return f"{start} {self.reached} of {self.peers} peers {end}{how}."
-        half = (
-            f"Some peers had not received half of that {end}"
+        share = f"{50 / self.peers:.3g} %"
+        later = (
+            f"Some peers had not reached {share} {end}"
             if self.half is None
-            else f"By round {self.half}, every peer had received at least half of that"
+            else f"Every peer had reached {share} by round {self.half}"
         )
         return (
-            f"{start} all peers by round {self.everybody}{how}. Spread evenly, it "
-            f"would be {100 / self.peers:.3g} % per peer. {half}."
+            f"{start} all peers by round {self.everybody}{how}. An even spread would "
+            f"give each peer {100 / self.peers:.3g} %. {later}."
         )

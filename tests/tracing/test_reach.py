@@ -18,8 +18,8 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-ALL = "all peers by round 4. Spread evenly, it would be 33.3 % per peer."
-NOT_YET = f"{ALL} Some peers had not received half of that by the last round"
+ALL = "all peers by round 4. An even spread would give each peer 33.3 %."
+NOT_YET = f"{ALL} Some peers had not reached 16.7 % by the last round"
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ NOT_YET = f"{ALL} Some peers had not received half of that by the last round"
         (1, "2 of 3 peers by the last round (1)"),
         (2, f"{NOT_YET} (4)"),
         (3, f"{NOT_YET} (7)"),
-        (4, f"{ALL} By round 21, every peer had received at least half of that"),
+        (4, f"{ALL} Every peer had reached 16.7 % by round 21"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

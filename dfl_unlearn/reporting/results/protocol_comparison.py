@@ -197,8 +197,8 @@ def default_metric_columns(run: TrainedRun) -> tuple[Column, ...]:
         Column(
             metric=TRIGGER,
             title="attack success rate",
-            meaning="fraction of test images with the trigger that are classified as "
-            "the target",
+            meaning="fraction of triggered test images misclassified as the "
+            "backdoor's target",
         ),
         Column(
             metric=CLASS,
