@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel, LabelledSamples
@@ -238,5 +239,5 @@ def _pretrain_on_public_samples(
         if loss < enough:
             break
         (weights.grad,) = torch.autograd.grad(loss, weights)
-        optimizer.step()
+        step_optimizer(optimizer)
     return weights.detach()

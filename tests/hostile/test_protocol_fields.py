@@ -19,7 +19,7 @@ from dfl_unlearn._core.dataclass_parsing import (
     parse_dataclass_strict,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.errors import DflUnlearnError, NumericalError
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocol_json import REGISTRIES
 
@@ -122,3 +122,32 @@ def test_the_generated_fields_reach_every_end(run):
 
     count()
     assert seen == {0, 2, 4}
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "named"),
+    [
+        ("fed-osd", {"learning_rate": 1e39}, "learning_rate"),
+        ("at-peer", {"optimizer": {"learning_rate": 1e39}}, "learning_rate"),
+        ("at-peer", {"optimizer": {"weight_decay": 1e39}}, "weight_decay"),
+    ],
+)
+def test_a_factor_beyond_float32_is_named(run, name, fields, named):
+    run = simulate("ring", run.data, "logistic", SimulationConfig(rounds=2))
+    fields = {"method": {"use": "fine-tune", **fields}} if name == "at-peer" else fields
+    entry = unlearners.get(name)
+    protocol = parse_dataclass_strict(entry, fields, name, registries=REGISTRIES)
+    with pytest.raises(NumericalError, match=rf"{named}: .*float32, got 1e\+39"):
+        unlearn(run, REQUESTS[0], protocol, reference=False)
+
+
+def test_other_numbers_beyond_float32_are_harmless_or_a_named_error(run):
+    adam = SimulationConfig(local=LocalSteps(optimizer="adam", learning_rate=1e39))
+    with pytest.raises(NumericalError, match=r"learning_rate: .*got 1e\+39"):
+        simulate("ring", run.data, "logistic", adam)
+    run = simulate("ring", run.data, "logistic", SimulationConfig(rounds=2))
+    for method, code in (
+        ({"use": "sfron", "clip_norm": 1e39}, 0),
+        ({"use": "scrub", "temperature": 1e308}, 2),
+    ):
+        assert check(run, ("at-peer", {"method": method}, REQUESTS[0])) == code

@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.engine.rounds.optimizer_options import (
@@ -86,7 +87,7 @@ class BatchedOptimizer:
                 else rows[name]
                 for name, is_number in self._slots.items()
             }
-        optimizer.step()
+        step_optimizer(optimizer)
         for name in self._slots:
             new = optimizer.state[leaf][name.removeprefix(SLOT)]
             if new is not rows[name]:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.rounds.optimizer_options import (
     SLOT,
@@ -68,8 +69,8 @@ class LayerOptimizer:
             part = segment.view(gradient)
             leaf.grad = part.to_sparse() if self._name == "sparseadam" else part
         for optimizer in self._optimizers:
-            optimizer.step(
-                lambda: 0.0
+            step_optimizer(
+                optimizer, lambda: 0.0
             )  # lbfgs requires a loss, which a single iteration does not use
         self._steps.add_(1)
 

@@ -27,6 +27,7 @@ from torch import Tensor
 from torch.nn.functional import mse_loss
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.graph.data import GraphData
@@ -160,7 +161,7 @@ class GnnDelete:
             if len(kept):
                 loss = loss + (1 - self.alpha) * mse_loss(values[kept], target[kept])
             (matrix.grad,) = torch.autograd.grad(loss, matrix)
-            optimizer.step()
+            step_optimizer(optimizer)
             losses.append(float(loss.detach()))
         return matrix.detach(), losses
 

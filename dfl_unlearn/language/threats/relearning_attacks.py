@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.language.metrics import mean_losses
@@ -100,7 +101,7 @@ def relearned(
             if number:
                 gradient = answer_cross_entropy_gradient(model, leaves, batch)
                 flat.grad = gradient / gradient.norm().clamp(min=1.0)
-                optimizer.step()
+                step_optimizer(optimizer)
             if number in steps:
                 losses = mean_losses(model, flat.detach(), hidden)
                 found.append(float(np.exp(-losses).mean()))

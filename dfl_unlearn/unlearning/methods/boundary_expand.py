@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.rng import RngTree
@@ -82,7 +83,7 @@ class BoundaryExpand:
                 # The backward pass that is counted is the one through the model.
                 (extra.grad,) = torch.autograd.grad(loss, extra, retain_graph=True)
                 gradient = work.gradient(loss, len(batch))
-                beside.step()
+                step_optimizer(beside)
                 work.step(optimizer, gradient, "forget")
                 seen.append(float(loss.detach()))
             losses.append(float(np.mean(seen)) if seen else float("nan"))

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.errors import InvalidArgumentError, InvalidHyperparameterError
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
@@ -82,7 +83,7 @@ class DualOptimizer:
         self._step("retain", self.retain)
 
     def _step(self, name: str, optimizer: torch.optim.Optimizer) -> None:
-        optimizer.step()
+        step_optimizer(optimizer)
         scheduler = self._schedulers[name]
         if scheduler is not None:
             scheduler.step()

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
@@ -45,5 +46,5 @@ def fit_bezier_control_point(
         value = loss(quadratic_bezier_point(start, moved, end, t))
         work.sample_gradients += rows
         (moved.grad,) = torch.autograd.grad(value, [moved])
-        steps_of.step()
+        step_optimizer(steps_of)
     return moved.detach()

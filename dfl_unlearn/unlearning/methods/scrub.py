@@ -127,7 +127,7 @@ class Scrub:
         assert task.forget is not None
         assert task.retain is not None
         forget, retain = task.forget, task.retain
-        factor = self.temperature**2
+        factor = self.temperature * self.temperature  # ** raises on overflow
         rewind = None
         if self.rewind:
             order = torch.randperm(len(retain), generator=work.generator(draw=HOLDOUT))

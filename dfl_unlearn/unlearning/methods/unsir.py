@@ -23,6 +23,7 @@ from torch.nn import functional
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import InvalidHyperparameterError
@@ -149,7 +150,7 @@ class Unsir:
             target = self.noise_decay * noise.square().mean() - loss
             work.sample_gradients += self.noise_rows
             (noise.grad,) = torch.autograd.grad(target, noise)
-            adam.step()
+            step_optimizer(adam)
             losses.append(float(loss.detach()))
         return noise.detach(), losses
 

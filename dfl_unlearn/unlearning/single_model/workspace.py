@@ -13,6 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn._core.progress import counted
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.batch import TensorBatch
@@ -158,13 +159,13 @@ class LocalWork:
         """
         if self.mask is not None:
             gradient = torch.where(self.mask, gradient, 0)
-        if clip_norm is not None:
+        if clip_norm is not None and clip_norm <= torch.finfo(gradient.dtype).max:
             gradient = gradient * (clip_norm / gradient.norm().clamp(min=clip_norm))
         if learning_rate is not None:
             for group in optimizer.param_groups:
                 group["lr"] = learning_rate
         self.flat.grad = gradient
-        optimizer.step()
+        step_optimizer(optimizer)
         self.flat.grad = None
         self.after_step(objective, optimizer)
 

@@ -8,6 +8,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
@@ -77,7 +78,7 @@ class ForgetSetOwners:
             for index in islice(self._batches(owner, round), count):
                 batch = TensorBatch(store.inputs[index], store.labels[index])
                 (leaf.grad,) = torch.autograd.grad(loss(leaf, batch), leaf)
-                rule.step()
+                step_optimizer(rule)
                 work[owner] += len(index)
             total += len(rows) / int(self.sizes.sum()) * (leaf.detach() - start)
             cost += Cost(sample_gradients=int(work[owner]), steps_forget=count)
