@@ -60,8 +60,7 @@ SEES: dict[Scope, str] = {
     "release": "observers who see only one peer's final model",
     "joint": "observers who see only the peers' final models",
     "view": "observers who see only one peer's incoming messages after the request",
-    "view_joint": "observers who see every message sent after the request, but nothing "
-    "earlier",
+    "view_joint": "observers who see only the messages sent after the request",
     "transcript": "observers who see only the transcript of the token walk",
 }
 """The observers that a guarantee protects against, by scope."""
@@ -452,6 +451,8 @@ class Certificate:
                 "were resolved"
             )
         claim = f"the result is indistinguishable from {self.reference}"
+        if self.status == "exact" and self.method == "retrain":
+            return f"guarantee: ε = δ = 0, since the result comes from {self.reference}"
         if self.status == "exact":
             return f"guarantee: with ε = δ = 0, {claim}"
         edge = "; order grid exhausted: bound may be loose" * self.order_at_edge

@@ -98,7 +98,8 @@ def apply_events(
             assert event.forget is not None
             assert event.unlearning is not None
             request = _named(event.forget, k)
-            tell(f"unlearning {request.request_id} with {label_of(event.unlearning)}")
+            name = label_of(event.unlearning)
+            tell(f"request {request.request_id}: unlearning with {name}")
             outcome = unlearn(run, request, event.unlearning, folder=run.folder)
             run = commit_outcome(outcome)
     return run

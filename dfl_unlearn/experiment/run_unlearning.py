@@ -122,7 +122,7 @@ def try_protocols_on_requests(
             and Retrain() in protocols
         ):
             # It doubles as the reference. Stored outcomes keep the requested order.
-            tell(f"unlearning {request.request_id} with retrain")
+            tell(f"request {request.request_id}: unlearning with retrain")
             with showing_progress(execution.progress):
                 before = [unlearn(run, request, Retrain())]
             retrained = before[0].reference
@@ -139,7 +139,7 @@ def try_protocols_on_requests(
                     retrained = retrained_reference(
                         run, request, execution=execution, keep=keep, index=index
                     )
-            tell(f"unlearning {request.request_id} with {name}")
+            tell(f"request {request.request_id}: unlearning with {name}")
             try:
                 with (
                     showing_progress(execution.progress),

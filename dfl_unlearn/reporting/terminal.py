@@ -56,11 +56,12 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     chosen = sorted({min(r, rounds) for r in (*_ROUNDS, rounds)})
     who = format_peer(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
+    near = min(1, shares.shape[1] - 1)
     lines = [
-        f"INFLUENCE  How {who}'s data affected the models{MEASURED[trace.mode]}",
+        f"INFLUENCE  How the influence of {who}'s data spread{MEASURED[trace.mode]}",
         f"  Rows group the peers by their distance from {who}, in hops.",
-        f"  Values show how much of {who}'s total influence an average peer in the "
-        "group holds.",
+        f"  For example, in round 1 an average peer at distance {near} received "
+        f"{shares[0, near]:.2%} of the total influence.",
         "  hops peers" + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):
@@ -104,6 +105,7 @@ def certificate_lines(outcomes: Sequence[Outcome]) -> list[str]:
     if shared:
         lines += wrap_lines(
             claims[0][2].replace("  not covered:", "These guarantees do not cover")
+            + "."
         )
     return lines
 

@@ -51,13 +51,11 @@ class Reach:
         end = f"by the last round ({self.rounds})"
         if self.everybody is None:
             return f"{start} {self.reached} of {self.peers} peers {end}{how}."
-        share = f"{50 / self.peers:.3g} %"
         later = (
-            f"Some peers had not reached {share} {end}"
+            "Some peers' shares stayed below half the average share until the last "
+            f"round ({self.rounds})"
             if self.half is None
-            else f"Every peer had reached {share} by round {self.half}"
+            else f"It took until round {self.half} for every peer to get at least "
+            "half the average share"
         )
-        return (
-            f"{start} all peers by round {self.everybody}{how}. An even spread would "
-            f"give each peer {100 / self.peers:.3g} %. {later}."
-        )
+        return f"{start} all peers by round {self.everybody}{how}. {later}."

@@ -175,8 +175,8 @@ def test_progress_tells_trials_apart_by_their_methods(runs, capsys, tmp_path):
     (tmp_path / "a.toml").write_text(EXPERIMENT.replace("fine-tune", "salun"))
     assert call("run", tmp_path / "a.toml", "--runs", tmp_path, "--no-report") == 0
     said = capsys.readouterr()
-    assert "... unlearning r0 with at-peer.ssd\n" in said.err
-    assert "... unlearning r0 with at-peer.salun.pinned\n" in said.err
+    assert "... request r0: unlearning with at-peer.ssd\n" in said.err
+    assert "... request r0: unlearning with at-peer.salun.pinned\n" in said.err
     assert call("ledger", "a", "--runs", tmp_path) == 0
     out = capsys.readouterr().out
     assert "trial r0.at-peer (at-peer.ssd): no noisy release" in out

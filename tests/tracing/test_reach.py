@@ -18,8 +18,10 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-ALL = "all peers by round 4. An even spread would give each peer 33.3 %."
-NOT_YET = f"{ALL} Some peers had not reached 16.7 % by the last round"
+ALL = "all peers by round 4."
+NOT_YET = (
+    f"{ALL} Some peers' shares stayed below half the average share until the last round"
+)
 
 
 @pytest.mark.parametrize(
@@ -28,7 +30,11 @@ NOT_YET = f"{ALL} Some peers had not reached 16.7 % by the last round"
         (1, "2 of 3 peers by the last round (1)"),
         (2, f"{NOT_YET} (4)"),
         (3, f"{NOT_YET} (7)"),
-        (4, f"{ALL} Every peer had reached 16.7 % by round 21"),
+        (
+            4,
+            f"{ALL} It took until round 21 for every peer to get at least half the "
+            "average share",
+        ),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

@@ -30,9 +30,8 @@ _INTRODUCTION = """\
 Eight peers on a ring train a digit classifier by gossip, without a server.
 Peer 3 plants a backdoor: it gives half of its images a white corner (the trigger) \
 and the label 0.
-Request r0 then asks to unlearn peer 3's data (the forget set) and keep the rest \
-(the retain set).
-Four protocols are compared:
+Four protocols then unlearn peer 3's data (the forget set) and keep the rest \
+(the retain set):
   newton-fisher  Newton steps on the retain set, plus noise
   rr-du          randomized-restart decentralized unlearning: noise, then \
 random-walk training

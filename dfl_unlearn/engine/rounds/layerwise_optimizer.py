@@ -69,9 +69,8 @@ class LayerOptimizer:
             part = segment.view(gradient)
             leaf.grad = part.to_sparse() if self._name == "sparseadam" else part
         for optimizer in self._optimizers:
-            step_optimizer(
-                optimizer, lambda: 0.0
-            )  # lbfgs requires a loss, which a single iteration does not use
+            # lbfgs requires a loss, which a single iteration does not use.
+            step_optimizer(optimizer, lambda: 0.0)
         self._steps.add_(1)
 
 
