@@ -52,7 +52,7 @@ def certificate(assumptions=(PROVEN,), **changes):
 def exact(**changes):
     nothing = {"epsilon": 0.0, "delta": 0.0, "sensitivity": 0.0, "noise_std": 0.0}
     words = {"bound": "none", "accountant": "none", "exact": True}
-    return certificate(method="retrain", **{**nothing, **words, **changes})
+    return certificate(**{"method": "retrain", **nothing, **words, **changes})
 
 
 @pytest.mark.parametrize("source", SOURCES)
@@ -144,7 +144,9 @@ def test_exact_means_zero_and_no_noise():
     given = exact()
     assert given.status == "exact"
     assert (given.epsilon, given.delta) == (0, 0)
-    assert "with ε = δ = 0, the result is indistinguishable from" in str(given)
+    assert "ε = δ = 0, since the result comes from" in str(given)
+    other = exact(method="one-shot-newton")
+    assert "with ε = δ = 0, the result is indistinguishable from" in str(other)
     assert "noise: none" in str(given)
     with pytest.raises(InvalidArgumentError, match="epsilon: must be 0"):
         exact(epsilon=1.0, delta=1e-5)

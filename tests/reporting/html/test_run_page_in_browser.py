@@ -126,7 +126,7 @@ def test_every_figure_and_sentence_follows_the_chosen_peer(
 def check_words(page, trace):
     who = f"peer {trace.source}"
     section = page.tab.locator("#on-spread-of-influence")
-    assert page.tab.inner_text("#reach").lower() == f"{trace.reach()}."
+    assert page.tab.inner_text("#reach") == str(trace.reach())
     assert f"{trace.distance_to_uniform()[-1]:.3g}" in page.tab.inner_text("#spread")
     texts = section.locator("p, figcaption, caption, .now, .xtitle").all_text_contents()
     assert set(re.findall(r"peer \d+", " ".join(texts).lower())) == {who}
@@ -240,7 +240,7 @@ def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_
         words = "document.querySelector('#network .hovertext').textContent"
         assert f"peer 2 ({label})" in page.js(words)
         reach = page.tab.inner_text("#reach")
-        assert reach.startswith(f"The influence of peer 2 ({label}) has")
+        assert reach.startswith(f"The influence of peer 2 ({label}) reached")
         assert page.js("document.querySelectorAll('main img').length") == 0
 
 

@@ -453,7 +453,7 @@ def test_a_neural_network_is_certified_from_inside_its_ball(deep, fields):
     assert (certificate.status, certificate.scope) == ("certified", "view_joint")
     assert (certificate.epsilon, certificate.reasons) == (1.0, ())
     assert "convex loss" not in by_name(certificate)
-    assert any("model trained without the forget" in x for x in certificate.notes)
+    assert any("model that never saw the forget" in x for x in certificate.notes)
     spent = outcome.ledger.epsilon("peer:2", "public", 1e-5)
     assert spent == pytest.approx(1.0, rel=1e-6)
 
