@@ -21,6 +21,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib import metadata
@@ -28,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn.engine.available_resources import cores
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -278,6 +280,7 @@ def call(one: Job, overrides: tuple[str, ...], results: Path, lock: int) -> None
     part = results.with_suffix(".part")
     part.mkdir(exist_ok=True)
     arguments = ["--preset", "full", *overrides]
+    began = time.monotonic()
     code = subprocess.run(
         [sys.executable, script, *arguments],
         cwd=folder,
@@ -300,6 +303,7 @@ def call(one: Job, overrides: tuple[str, ...], results: Path, lock: int) -> None
         "arguments": arguments,
         "settings": json.loads((part / "settings.json").read_text()),
         "hardware": hardware(),
+        "minutes": round((time.monotonic() - began) / 60, 1),  # since the last resume
     }
     write_file(part / "call.json", json.dumps(facts).encode())
     part.rename(results)
@@ -362,13 +366,13 @@ def commit_of(one: Job) -> str:
 
 
 def hardware() -> dict[str, Any]:
-    """Return the processor, the number of cores and the operating system."""
+    """Return the processor, the number of usable cores and the operating system."""
     info = Path("/proc/cpuinfo")
     text = info.read_text() if info.is_file() else ""
     names = re.findall(r"^model name\s*: (.*)", text, re.M)
     return {
         "processor": names[0] if names else platform.processor(),
-        "cores": os.cpu_count(),
+        "cores": cores(),
         "system": f"{platform.system()} {platform.machine()}",
     }
 
