@@ -67,8 +67,9 @@ def test_the_text_on_the_headline_table_agrees_with_it(means):
     assert rounds_to(left["ridge before"], before)
     assert rounds_to(left["ridge one-shot-newton"], after)
     peer = means.loc["peer"]
-    quoted("twice as many bytes")
+    (sent,) = quoted(r"(\d+) MB, twice as many bytes")
     prepared = peer.preparation_megabytes["ridge one-shot-newton"]
+    assert rounds_to(prepared, sent)
     assert round(prepared / peer.megabytes["ridge fast-retrain"], 1) == 2
     (epsilon,) = quoted(r"ε = (\d+(?:\.\d+)?)")
     assert float(epsilon) == peer.epsilon["newton-fisher"]

@@ -67,12 +67,11 @@ def _exact_unlearning_lines(result: "ProtocolComparison") -> list[str]:
     from dfl_unlearn.reporting.terminal import table_lines
 
     table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
-    heading = (
-        "EXACT UNLEARNING  A second model: a least-squares classifier on random "
-        "features"
-    )
     return [
-        heading,
+        "EXACT UNLEARNING  The same experiment with a least-squares classifier on "
+        "random features",
+        "one-shot-newton removes the data in one step. The baseline, fast-retrain, "
+        "refits from scratch.",
         *table,
         *textwrap.wrap(_describe_one_shot(result), 100, break_on_hyphens=False),
     ]
@@ -87,8 +86,7 @@ def _describe_one_shot(result: "ProtocolComparison") -> str:
         "With one-shot-newton, peer 3 subtracted its samples from the precomputed XᵀX "
         f"and Xᵀy, and broadcast the new model in {outcome.cost.messages} messages. "
         f"That model {'is bitwise equal to' if equal else 'DIFFERS from'} the "
-        "retrained model. The baseline fast-retrain solves the least-squares problem "
-        "again from scratch."
+        "retrained model."
     )
 
 

@@ -219,7 +219,7 @@ class Arcs:
         shares: Tensor = _ArcSoftmax.apply(raw, self)
         return shares
 
-    def shares(self, raw: Tensor) -> Tensor:
+    def softmax_without_autograd(self, raw: Tensor) -> Tensor:
         """Compute ``softmax`` without autograd."""
         if raw.numel() and max(map(abs, torch.aminmax(raw))) > _LARGEST_POWER:
             offsets = self._pattern.offsets.long()
@@ -272,7 +272,7 @@ class _ArcFunction(torch.autograd.Function):
 class _ArcSoftmax(_ArcFunction):
     @staticmethod
     def forward(raw: Tensor, arcs: Arcs) -> Tensor:
-        return arcs.shares(raw)
+        return arcs.softmax_without_autograd(raw)
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Tensor, Arcs], output: Tensor) -> None:

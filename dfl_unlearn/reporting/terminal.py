@@ -56,12 +56,10 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     chosen = sorted({min(r, rounds) for r in (*_ROUNDS, rounds)})
     who = format_peer(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
-    near = min(1, shares.shape[1] - 1)
     lines = [
-        f"INFLUENCE  How the influence of {who}'s data spread{MEASURED[trace.mode]}",
-        f"  Rows group the peers by their distance from {who}, in hops.",
-        f"  For example, in round 1 an average peer at distance {near} received "
-        f"{shares[0, near]:.2%} of the total influence.",
+        f"INFLUENCE  How much each model depends on {who}'s data{MEASURED[trace.mode]}",
+        "  Each peer has a share of the influence, and all shares sum to 100 %.",
+        f"  A row gives the share per peer at one distance from {who}, in hops.",
         "  hops peers" + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):

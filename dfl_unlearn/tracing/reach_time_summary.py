@@ -51,11 +51,11 @@ class Reach:
         end = f"by the last round ({self.rounds})"
         if self.everybody is None:
             return f"{start} {self.reached} of {self.peers} peers {end}{how}."
+        half = f"{50 / self.peers:.3g} %"
         later = (
-            "Some peers' shares stayed below half the average share until the last "
-            f"round ({self.rounds})"
+            f"Some peers' shares never reached {half}"
             if self.half is None
-            else f"It took until round {self.half} for every peer to get at least "
-            "half the average share"
+            else f"By round {self.half}, every peer's share had reached {half}"
         )
-        return f"{start} all peers by round {self.everybody}{how}. {later}."
+        even = f"an even split would be {100 / self.peers:.3g} %"
+        return f"{start} all peers by round {self.everybody}{how}. {later} ({even})."

@@ -1,6 +1,7 @@
 """The commands as a user types them; the heavy ones share one finished run."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -43,7 +44,8 @@ def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
     assert "dfl-unlearn unlearn first --peer 5 --all" in out
     assert "... training 8 peers" in err
     assert "not converged" not in out
-    lines = (err + out).splitlines()
+    # The number of lines on elapsed time depends on the machine.
+    lines = re.sub(r"(?m)^\.\.\. demo: .*\n", "", err + out).splitlines()
     (exact,) = (k for k, line in enumerate(lines) if line.startswith("EXACT UNL"))
     (next_steps,) = (k for k, line in enumerate(lines) if line.startswith("Next:"))
     assert exact < 70

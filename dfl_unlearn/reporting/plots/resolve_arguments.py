@@ -13,13 +13,13 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.training import draw_accuracy_vs_bytes
-from dfl_unlearn.reporting.results.figure_data.source_peer_views import (
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import where_with_protocols
+from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
+from dfl_unlearn.reporting.results.figure_data.user_selection import (
     TraceView,
     view_with_protocols,
     view_with_source,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import where_with_protocols
-from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.results.flower_app import APP, AppView
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.sweep_view import PLAN, SweepView

@@ -141,14 +141,20 @@ class ComparisonTable:
         return next((row for row in self.rows if row.world == "reference"), None)
 
     @property
-    def displayed_rows(self) -> tuple[Row, ...]:
-        """The rows to display: no reference if ``retrain`` has the same scores."""
+    def _retraining_protocol(self) -> str | None:
+        """The protocol whose row repeats that of the reference, if there is one."""
         reference = self.reference
-        if reference is None or not any(
-            _duplicates_reference(row, reference) for row in self.rows
-        ):
+        for row in self.rows:
+            if reference and row.outcome and _duplicates_reference(row, reference):
+                return row.outcome.protocol_name
+        return None
+
+    @property
+    def displayed_rows(self) -> tuple[Row, ...]:
+        """The rows to display: no reference if a retraining protocol repeats it."""
+        if self._retraining_protocol is None:
             return self.rows
-        return tuple(row for row in self.rows if row is not reference)
+        return tuple(row for row in self.rows if row is not self.reference)
 
     @property
     def row_legend(self) -> dict[str, str]:
@@ -156,8 +162,7 @@ class ComparisonTable:
         used = {row.outcome.protocol_name for row in self.rows if row.outcome}
         terms = {name: text for name, text in _ABBREVIATIONS.items() if name in used}
         if self.reference is not None:
-            separate = len(self.displayed_rows) == len(self.rows)
-            terms["retrained" if separate else "retrain"] = _REFERENCE_MEANING
+            terms[self._retraining_protocol or "retrained"] = _REFERENCE_MEANING
         return terms
 
     @property
@@ -266,9 +271,14 @@ def _unconverged_note(sign: str) -> str:
 
 
 def _duplicates_reference(row: Row, reference: Row) -> bool:
-    """Return whether a row is the ``retrain`` protocol with the reference's scores."""
-    if row.outcome is None or row.outcome.protocol_name != "retrain":
+    """Return whether a row is a retraining protocol with the reference's result."""
+    outcome = row.outcome
+    if outcome is None or outcome.protocol_name not in ("retrain", "fast-retrain"):
         return False
+    if outcome.protocol_name == "fast-retrain" and not (
+        outcome.reference and outcome.state.params.equal(outcome.reference.state.params)
+    ):
+        return False  # another solver may reach the same scores with another model
     scores = [row.scores.get(metric, math.nan) for metric in reference.scores]
     return np.array_equal(scores, list(reference.scores.values()), equal_nan=True)
 

@@ -10,7 +10,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
     means_by_hop_distance,
 )
-from dfl_unlearn.reporting.results.figure_data.source_peer_views import chosen_peer
+from dfl_unlearn.reporting.results.figure_data.user_selection import chosen_peer
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.requests.correction_dilution import (
