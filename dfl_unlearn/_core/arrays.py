@@ -16,7 +16,7 @@ _CPU = torch.device("cpu")
 def as_float_inputs(inputs: Tensor, dtype: torch.dtype) -> Tensor:
     """Convert inputs to floats, dividing uint8 by 255; copies only if needed."""
     if inputs.dtype == torch.uint8:
-        return inputs.to(dtype) / IMAGE_SCALE
+        return inputs.to(dtype).div_(IMAGE_SCALE)
     return inputs.to(dtype)
 
 

@@ -10,6 +10,7 @@ used; see ``engine.scoring.sampled_estimate``.
 
 import logging
 from typing import Literal
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -17,6 +18,7 @@ from dfl_unlearn.data.batch import TensorBatch, label_groups
 
 MOST = 20_000_000
 LEAST_ROWS = 1_000
+_LAST_SUBSET: WeakKeyDictionary[TensorBatch, TensorBatch] = WeakKeyDictionary()
 
 Rows = int | Literal["all"] | None
 """Maximum number of test samples; None derives it from the number of peers."""
@@ -53,6 +55,10 @@ def subsample_test_set(
         rows,
         peers,
     )
-    by_label = label_groups(batch.labels).argsort(stable=True)
-    index = by_label[torch.arange(count) * rows // count].sort().values
-    return TensorBatch(batch.inputs[index], batch.labels[index])
+    subset = _LAST_SUBSET.get(batch)  # all points of a curve use the same one
+    if subset is None or len(subset) != count:
+        by_label = label_groups(batch.labels).argsort(stable=True)
+        index = by_label[torch.arange(count) * rows // count].sort().values
+        subset = TensorBatch(batch.inputs[index], batch.labels[index])
+        _LAST_SUBSET[batch] = subset
+    return subset

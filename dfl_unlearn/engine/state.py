@@ -84,7 +84,8 @@ class PeerState:
             return others.consensus_distance()
         total = 0.0
         mean = self.mean()
-        away = allocate_uninitialized((_PEERS, len(mean)), mean.dtype, mean.device)
+        shape = min(_PEERS, self.n), len(mean)
+        away = allocate_uninitialized(shape, mean.dtype, mean.device)
         for rows in self.params.split(_PEERS):
             some = away[: len(rows)].copy_(rows).sub_(mean)  # mixed dtypes are slow
             total += float(some.square_().sum())

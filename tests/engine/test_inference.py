@@ -77,6 +77,35 @@ def test_compiled_predictions_equal_pytorch_for_any_number_of_threads(name):
 
 
 @needs_compiler
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(
+    ("height", "width", "filters", "options", "pooled"),
+    [
+        (14, 10, 48, {"padding": 1}, True),
+        (9, 13, 24, {"padding": 1}, True),  # pooling drops a row and a column
+        (4, 4, 16, {"bias": False}, False),  # a single tile
+        (6, 8, 16, {"padding": (2, 0)}, False),
+        (7, 8, 16, {"padding": 1}, False),  # this and the rest use direct sums
+        (8, 8, 16, {"padding": 1, "stride": 2}, False),
+        (8, 8, 13, {"padding": 1}, True),
+    ],
+)
+def test_winograd_convolutions_equal_pytorch(
+    height, width, filters, options, pooled, dtype
+):
+    x = torch.arange(5 * 32 * height * width, dtype=dtype).square().sin()
+    x = x.view(5, 32, height, width)
+    pooling = [nn.MaxPool2d(2)] * pooled
+    body = nn.Sequential(nn.Conv2d(32, filters, 3, **options), *pooling, nn.Flatten())
+    body.append(nn.Linear(body(x.float()).shape[1], 3))
+    model = FlatModel(body, "cross-entropy")
+    params = peers_of(model, [0, 1]).to(dtype)
+    program = selection.trace_training_step(model, tuple(x.shape[1:]))
+    found = inference.compiled_outputs(program, params, x)
+    torch.testing.assert_close(found, model.predict_all(params, x))
+
+
+@needs_compiler
 def test_a_module_that_differs_in_evaluation_mode_is_run_by_pytorch():
     model, x = FlatModel(SoftmaxInEvaluation(), "cross-entropy"), images(4)
     params = peers_of(model, [0])

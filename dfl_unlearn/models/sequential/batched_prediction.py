@@ -33,8 +33,11 @@ def peer_outputs_on_same_inputs(
         hidden = product(first.flatten(0, 1))
         hidden = hidden.view(len(features), *first.shape[:2]).transpose(0, 1)
         for depth, layer in enumerate(stack.layers):
-            if depth:
-                hidden = torch.bmm(hidden, layer.weight.view(chunk).transpose(1, 2))
+            weights = layer.weight.view(chunk)
+            if depth and stack.loss == "cross-entropy":  # faster for a few classes
+                hidden = torch.bmm(weights, hidden.mT).mT
+            elif depth:
+                hidden = torch.bmm(hidden, weights.mT)
             if layer.bias is not None:
                 hidden += layer.bias.view(chunk)[:, None, :]
             if layer.activation == "relu":
@@ -71,15 +74,16 @@ def _first_layer_product(
     def tile_product(weights: Tensor) -> Tensor:
         table = weights.new_empty(weights.T.shape)  # aligned, unlike NumPy's arrays
         table.numpy()[:] = weights.numpy().T  # NumPy transposes faster
-        if not table.sum().isfinite():  # a diverged weight times zero must give NaN
-            return dense(weights)
         return embedding_bag(
             columns, table, starts, mode="sum", per_sample_weights=values
         )
 
-    return lambda weights: torch.cat(
-        [tile_product(tile) for tile in weights.split(_TILE_UNITS)], dim=1
-    )
+    def sparse(weights: Tensor) -> Tensor:
+        if not weights.sum().isfinite():  # a diverged weight times zero must give NaN
+            return dense(weights)
+        return torch.cat([tile_product(x) for x in weights.split(_TILE_UNITS)], dim=1)
+
+    return sparse
 
 
 def _dense_product(features: Tensor, weights: Tensor) -> Tensor:

@@ -5,6 +5,7 @@ where that shows: tiny images, narrow layers, batches of one row, and a layer wi
 enough to skip what ReLU set to zero.
 """
 
+from dataclasses import replace
 from hashlib import sha256
 
 import numpy as np
@@ -44,9 +45,14 @@ HASHES = {
         "float32",
     ): "4f7f30 66a958 5aee81 6918cb a96e0c cd4491",
 }
+# From commit 9bd0f36e, with momentum and sparse inputs, in batches of 7 and 70
+MOMENTUM_HASHES = {
+    "-march=haswell": "967bab f1fe04",
+    "-march=haswell -mtune=znver2": "56b298 16e9ac",
+}
 
 
-def trained(side, filters, hidden, rows, dtype):
+def trained(side, filters, hidden, rows, dtype, momentum=0.0):
     """Return a hash of two peers' models; nothing but the kernel rounds in them."""
     layers, channels, left = [nn.Unflatten(1, (1, side, side))], 1, side
     for count, window in filters:
@@ -65,7 +71,10 @@ def trained(side, filters, hidden, rows, dtype):
     start = drawn(model.size)
     model.init = lambda _: start.clone()
     own = [(4 * drawn(80, side**2), torch.arange(80) % 3) for _ in range(3)]
-    local = LocalSteps(steps=3, batch_size=rows)
+    for x, _ in own if momentum else ():  # whole bands of zeros, which are skipped
+        x[::2, :150], x[::3, 128:] = 0, 0
+    local = LocalSteps(steps=3, batch_size=rows, momentum=momentum)
+    local = replace(local, weight_decay=0.01) if momentum else local
     config = SimulationConfig(rounds=1, kernel="compiled", dtype=dtype, local=local)
     data = PeerData.from_tensors(own[1:], own[0])
     run = simulate(load_topology("complete", n=2), data, model, config)
@@ -87,3 +96,6 @@ def test_the_bits_are_those_of_the_first_release(
     monkeypatch.setattr(compiler, "_flags", lambda _: [*flags, *processor.split()])
     found = [trained(*model, dtype) for model in MODELS]
     assert " ".join(found) == HASHES[processor, dtype]
+    if processor in MOMENTUM_HASHES:
+        found = [trained(17, [], [20], rows, dtype, 0.9) for rows in (7, 70)]
+        assert " ".join(found) == MOMENTUM_HASHES[processor]

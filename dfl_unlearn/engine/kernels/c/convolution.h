@@ -31,6 +31,7 @@ static void convolution_memory(Memory *memory, Layer *l)
         take_gradient(memory, l, p->taps, p->filters, op->channels);
     if (pooled && !p->listed)
         order_by_lane(memory, l);
+    winograd_memory(memory, l);
     if (!memory->base)
         return;
     if (pooled)
@@ -59,6 +60,8 @@ APART void convolution_weights(Layer *l, const REAL *theta)
         for (int64_t k = 0; k < p->taps; k++)
             column[k * STRIP] = runs[p->in_runs[k]] = filter[k];
     }
+    if (!l->learns && p->tile_weights)
+        winograd_weights(p);
 }
 
 /* Return the offset of input row y in the zero-padded image. */
@@ -113,7 +116,9 @@ APART void convolution(Layer *l, const REAL *theta, int64_t b)
     for (int64_t y = 0; y < in->height; y++)
         memcpy(image + framed(l, y), l->source->out[b] + y * row, row * sizeof(REAL));
     const Gathered patches = {image, p->corners, p->inside, p->count, p->taps};
-    if (p->rounded)
+    if (!l->learns && p->tile_weights)
+        winograd(p, image, sums);
+    else if (p->rounded)
         tiny_sums(p, image);
     else
         for (int64_t o = 0; o < filters; o += STRIP)

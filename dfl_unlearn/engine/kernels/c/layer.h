@@ -3,7 +3,7 @@
 #define BLOCK 64 /* samples of a batch that linear layers process together */
 #define IMAGES 4 /* images per forward and backward pass, so they stay in cache */
 
-/* Mirrors `Kind` and `Operation` in models/stacks/program.py; see there. */
+/* Mirrors `LayerKind` and its operations in models/sequential/layer_list.py. */
 enum {
     INPUT, LINEAR, CONVOLUTION, POOLED_CONVOLUTION, MAX_POOL, MEAN_POOL, NORM, ADD,
     TRANSPOSE, WIDEN, LOG_SOFTMAX, DROPOUT, RELU, LEAKY_RELU, CLAMP, SMELU, ELU, TANH,
@@ -25,7 +25,7 @@ typedef struct {
 /* A nonzero delta and the pixel at which its patch starts */
 typedef struct {
     REAL delta;
-    int32_t pixel; /* in a linear layer: the sample's offset */
+    int32_t pixel;
 } Entry;
 
 /* A patch is the receptive field of one output pixel; each of its rows is a contiguous
@@ -54,6 +54,10 @@ typedef struct {
     int64_t *ordered;          /* their corners */
     int32_t *ranks;            /* offset in `zeros`, (IMAGES, pixel of the corner) */
     REAL *zeros, *partial;
+    /* For winograd.h; NULL if it does not apply */
+    REAL *tile_weights;  /* (16, channels, filters) */
+    REAL *tile_inputs;   /* (channels / LANES, 16, TILES, LANES) */
+    REAL *tile_products; /* (filters / LANES, 16, TILES, LANES) */
 } Patches;
 
 typedef struct Layer {
@@ -66,8 +70,7 @@ typedef struct Layer {
     int32_t *places;   /* argmax positions, (IMAGES, size) */
     REAL *scratch;
     REAL **weights;                            /* weight rows of a linear layer */
-    Entry *listed;                             /* its nonzero deltas, (size, BLOCK) */
-    int64_t *found;                            /* their count per output */
+    uint64_t *active;                          /* per output: a bit per nonzero delta */
     int32_t *nonzero;                          /* lists for `dots`, or NULL */
     int64_t *counting, *of_delta, *of_scratch; /* offsets for `mixes` */
     /* The gradient is `lines` rows of `wide` elements, `used` of them valid, followed

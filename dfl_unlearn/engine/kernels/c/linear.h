@@ -1,6 +1,6 @@
-/* Linear layers. Vanilla SGD updates weights while their gradient is in registers. */
+/* Linear layers. SGD updates weights while their gradient is in registers. */
 
-#define BAND 8 /* input vectors multiplied by the listed deltas at a time */
+#define BAND 8 /* input vectors multiplied by the nonzero deltas at a time */
 
 /* Bytes that have not been prefetched yet */
 typedef struct {
@@ -39,7 +39,7 @@ static void linear_memory(Memory *memory, Layer *l, REAL *theta)
     const int64_t inputs = l->source->size, wide = padded(inputs, STRIP);
     take_gradient(memory, l, l->size, wide, inputs);
     TAKE(l->scratch, BLOCK * larger(l->source->learns * wide, BAND * LANES));
-    TAKE(l->listed, l->size * BLOCK), TAKE(l->found, l->size);
+    TAKE(l->active, l->size);
     if (l->source->op.kind == INPUT) /* images often have a black background */
         TAKE(l->nonzero, BLOCK / DEEP * (inputs / LANES + 1));
     l->counting = multiples(memory, l->size, 1);
@@ -152,35 +152,39 @@ APART REAL gradient_strip(Layer *l, int64_t at, int64_t count, int begun,
     return total(squares);
 }
 
-/* List a block's nonzero deltas if they are sparse, as after ReLU; else return 0. */
-APART int list_few(Layer *l, int64_t count)
+/* Mark a block's nonzero deltas, or return 0 if they exceed `percent` of all. */
+APART int mark_active(Layer *l, int64_t count, int percent)
 {
     int64_t all = 0;
     for (int64_t i = 0; i < count * l->size; i++)
         all += l->delta[0][i] != 0;
-    if (10 * all > 7 * count * l->size)
+    if (100 * all > percent * count * l->size)
         return 0;
-    for (int64_t o = 0; o < l->size; o++) {
-        Entry *const begin = l->listed + o * count, *end = begin;
-        const REAL *delta = l->delta[0] + o;
-        for (int64_t b = 0; b < count; b++, delta += l->size) {
-            *end = (Entry){*delta, b * BAND * LANES};
-            end += *delta != 0; /* branchless: it would be unpredictable */
-        }
-        l->found[o] = end - begin;
-    }
+    const int64_t size = l->size;
+    uint64_t *active = memset(l->active, 0, size * sizeof *active);
+    for (int64_t b = 0; b < count; b++)
+        for (int64_t o = 0; o < size; o++)
+            active[o] |= (uint64_t)(l->delta[b][o] != 0) << b;
     return 1;
 }
 
-/* Like `gradient_strip`, but for a band of inputs and using the listed deltas. */
+/* Like `gradient_strip`, but for a band of inputs. It skips zero inputs and the zero
+   deltas that ReLU leaves, and its update may have momentum. */
 APART REAL gradient_band(Layer *l, int64_t at, int64_t count, int begun,
                          const Motion *how, Coming *next, int64_t lines)
 {
     REAL *const band = l->scratch;
-    for (int64_t k = 0; k < count; k++)
+    uint64_t nonzero = 0; /* one bit per sample */
+    for (int64_t k = 0; k < count; k++) {
+        typedef uint64_t words __attribute__((vector_size(BYTES)));
+        const REAL *x = l->source->out[k] + at;
+        words bits = {0};
         for (int v = 0; v < BAND; v++)
-            AT(band + (k * BAND + v) * LANES) = AT(l->source->out[k] + at + v * LANES);
+            bits |= (words)(AT(band + (k * BAND + v) * LANES) = AT(x + v * LANES));
+        nonzero |= (uint64_t)any_set((const REAL *)&bits) << k;
+    }
     const REAL step = how ? how->step : 0, decay = how ? how->decay : 0;
+    const REAL keep = how ? how->rule->momentum : 0;
     vec squares[2] = {{0}};
     for (int64_t o = 0; o < l->size; o++) {
         REAL *gradient = l->gradient + o * l->wide + at, *theta = l->weights[o] + at;
@@ -191,14 +195,26 @@ APART REAL gradient_band(Layer *l, int64_t at, int64_t count, int begun,
                 sum[v] = AT(gradient + v * LANES);
             else
                 sum[v] = (vec){0};
-        const Entry *e = l->listed + o * count, *end = e + l->found[o];
-        for (; e < end; e++) {
-            const REAL *x = band + e->pixel;
+        for (uint64_t left = l->active[o] & nonzero; left; left &= left - 1) {
+            const int64_t b = __builtin_ctzll(left);
+            const REAL delta = l->delta[0][b * l->size + o];
+            const REAL *x = band + b * BAND * LANES;
             __asm__("" : "+r"(x)); /* prevents one address register per vector */
             for (int v = 0; v < BAND; v++)
-                sum[v] += e->delta * AT(x + v * LANES);
+                sum[v] += delta * AT(x + v * LANES);
         }
-        if (how)
+        if (how && how->velocity) {
+            REAL *velocity = how->velocity + (theta - how->theta);
+            for (int i = 0; i <= BAND * LANES; i += LINE) /* for the next band */
+                __builtin_prefetch(velocity + BAND * LANES + i, 1, 2);
+#pragma GCC unroll 8
+            for (int v = 0; v < BAND; v++, theta += LANES, velocity += LANES) {
+                const vec old = AT(theta);
+                AT(velocity) = keep * AT(velocity) + (sum[v] + decay * old);
+                AT(theta) = old - step * AT(velocity);
+                squares[v % 2] += sum[v] * sum[v];
+            }
+        } else if (how)
 #pragma GCC unroll 8
             for (int v = 0; v < BAND; v++) {
                 REAL *to = theta + v * LANES;
@@ -217,8 +233,9 @@ APART REAL gradient_band(Layer *l, int64_t at, int64_t count, int begun,
 APART double linear_gradient(Layer *l, int64_t count, int begun, const Motion *how,
                              Coming *next)
 {
-    const int plain = how && how->step > 0 && !how->velocity;
-    const int64_t moved = plain ? l->used / STRIP * STRIP : 0;
+    const Motion *sgd = how && how->step > 0 && !how->squares ? how : 0;
+    const int momentum = sgd && sgd->velocity;
+    int64_t moved = sgd && !momentum ? l->used / STRIP * STRIP : 0;
     const int64_t tiles = l->wide / STRIP * ((l->size + MOST - 1) / MOST);
     const int64_t lines = next->count * next->bytes / 64 / tiles + 2;
     REAL *bias = l->gradient + l->lines * l->wide;
@@ -235,11 +252,12 @@ APART double linear_gradient(Layer *l, int64_t count, int begun, const Motion *h
     } else {
         const int64_t band = BAND * LANES, bands = l->used / band;
         int64_t at = 0;
-        if (bands && list_few(l, count)) {
+        if (bands && mark_active(l, count, momentum ? 90 : 70)) {
             const int64_t each = next->count * next->bytes / 64 / (bands * l->size) + 1;
+            if (momentum) /* the bands prefetch and update it */
+                moved = bands * band, next->velocity = (Span){0};
             for (; at < bands * band; at += band)
-                square +=
-                    gradient_band(l, at, count, begun, plain ? how : 0, next, each);
+                square += gradient_band(l, at, count, begun, sgd, next, each);
         }
         for (; at < l->used; at += STRIP)
             square +=

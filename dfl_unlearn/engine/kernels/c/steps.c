@@ -4,8 +4,8 @@ compiler.py builds this file with REAL as float or double. Images are channels-l
 delta is the gradient of the loss with respect to a layer's output.
 
 Every sum has a fixed order, on which bitwise reproduction of stored runs depends, so a
-faster loop must preserve it. BLOCK may change; IMAGES and the lanes of inner products
-may not. */
+faster loop must preserve it. BLOCK may change, up to 64; IMAGES and the lanes of inner
+products may not. */
 
 #include <stdint.h>
 #include <string.h>
@@ -18,6 +18,7 @@ may not. */
 #include "linear.h"
 #include "pooled.h"
 #include "tiny.h"
+#include "winograd.h"
 #include "convolution.h"
 #include "pixels.h"
 #include "lstm.h"
