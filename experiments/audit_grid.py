@@ -1,6 +1,6 @@
 """Empirical privacy audits of certificates, with negative controls.
 
-    python experiments/audit_grid.py                    # 78 configurations, hours
+    python experiments/audit_grid.py                    # 72 configurations, hours
     python experiments/audit_grid.py --preset quick     # 2 small ones, seconds
     python experiments/audit_grid.py replicas=400 'protocols=["langevin"]'
 
@@ -14,7 +14,7 @@ float64: logistic regression on the data of test oracle L6 (ridge regression on 
 the stacked target), extended to other numbers of peers. Peer 1 unlearns three samples.
 
 The cases of ``PROTOCOLS`` run on every topology with varying epsilon. Those of
-``DEFAULTS`` keep the protocol's defaults, epsilon included, and run on the first two.
+``DEFAULTS`` keep the protocol's defaults, epsilon included, and run on the first.
 
 Completed rows are not rerun; delete the table to start from scratch. The exit code is 3
 if a certificate was refuted. Writes ``runs/audit_grid/table.csv``.
@@ -104,7 +104,7 @@ DEFAULTS: dict[str, UnlearningProtocol] = {
     "noisy-fine-tune": NoisyFineTune(),
     "certified-removal": CertifiedRemoval(),
     "langevin": Langevin(),
-    "dp-gossip": DpGossipBaseline(rounds=1),  # the audit rejects the default, 0
+    "dp-gossip": DpGossipBaseline(),
     "at-peer r2d": AtPeer(method=R2d(), reentry="rewind_network"),
 }
 CASES = PROTOCOLS | DEFAULTS
@@ -166,7 +166,7 @@ def configurations(settings: Settings) -> list[tuple[str, str, float]]:
         for j, name in enumerate(PROTOCOLS)
         for step in ((0, 2) if name in TWICE else (0,))
     ]
-    defaults = [(one, name, 1.0) for one in settings.networks[:2] for name in DEFAULTS]
+    defaults = [(one, name, 1.0) for one in settings.networks[:1] for name in DEFAULTS]
     chosen = [case for case in varied + defaults if case[1] in settings.protocols]
     return chosen[: settings.most]
 

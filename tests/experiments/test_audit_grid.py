@@ -61,8 +61,7 @@ def test_every_protocol_that_can_certify_has_a_case(grid):
 def test_every_protocol_has_a_case_with_its_defaults(grid):
     defaults = [grid.CASES[n] for _, n, e in grid.configurations(grid.FULL) if e == 1]
     lacking = {entry for entry in certifying(unlearners) if entry() not in defaults}
-    # The first two certify nothing by default; the audit rejects the third's default.
-    names = ("at-peer", "fine-tune", "dp-gossip")
+    names = ("at-peer", "fine-tune")  # they certify nothing by default
     assert lacking == {unlearners.get(name) for name in names}
 
 

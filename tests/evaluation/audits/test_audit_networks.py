@@ -9,11 +9,12 @@ import pytest
 from worlds import BOUND, REQUEST, trained
 
 from dfl_unlearn import NewtonFisher, simulate
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon, audit_noise_std
 from dfl_unlearn.models import linearized
 from dfl_unlearn.models.zoo import mlp
 from dfl_unlearn.unlearning.protocols import noisy_fine_tune
-from dfl_unlearn.unlearning.protocols.baselines import langevin
+from dfl_unlearn.unlearning.protocols.baselines import dp_gossip_certificate, langevin
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
 
@@ -72,3 +73,24 @@ def test_langevin_rounds_that_claim_a_tenth_of_the_shift_are_refuted(monkeypatch
     )
     result = audit_epsilon(*case("langevin"), replicas=40, noise_check=False)
     assert result.verdict == "refuted"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("factor", "verdict"), [(1, "consistent"), (2, "refuted")])
+def test_default_dp_gossip_must_state_its_true_noise(factor, verdict, monkeypatch):
+    certify = dp_gossip_certificate.certify
+    monkeypatch.setattr(
+        dp_gossip_certificate,
+        "certify",
+        lambda noise_std, **rest: certify(noise_std=factor * noise_std, **rest),
+    )
+    run, request, _ = case("langevin")
+    assert audit_epsilon(run, request, "dp-gossip", replicas=120).verdict == verdict
+
+
+def test_an_audit_of_dp_gossip_asks_for_full_batches():
+    run, request, _ = case("langevin")
+    config = replace(run.config, trainer=replace(run.config.trainer, rate=0.5))
+    run = simulate("ring", run.data, run.model, config)
+    with pytest.raises(UnsupportedRequestError, match=r"rate=0\.5; train with rate=1"):
+        audit_epsilon(run, request, "dp-gossip", replicas=40)

@@ -74,15 +74,13 @@ def build_audit_experiment(
         return NoisyFineTuneExperiment(setting, protocol)
     if isinstance(protocol, CertifiedRemoval):
         return RemovalExperiment(setting, protocol)
-    if isinstance(protocol, Langevin) or (
-        isinstance(protocol, DpGossipBaseline) and protocol.rounds
-    ):
+    if isinstance(protocol, Langevin | DpGossipBaseline):
         return LangevinExperiment(setting, protocol)
     raise UnsupportedRequestError(
         "protocol: must issue a certificate that the audit supports (newton-fisher, "
         "one-shot-newton with noise, fine-tune with epsilon, rr-du with "
-        "certify='retrain', at-peer with method r2d, noisy-fine-tune, dp-gossip with "
-        f"rounds, langevin, certified-removal), got {protocol!r}; exact results need "
+        "certify='retrain', at-peer with method r2d, noisy-fine-tune, dp-gossip, "
+        f"langevin, certified-removal), got {protocol!r}; exact results need "
         "no audit, others claim nothing"
     )
 

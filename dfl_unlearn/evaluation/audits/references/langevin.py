@@ -4,6 +4,9 @@ Noise is added in every round, so the target is the end of that training without
 All replicas share their initial parameters, since the guarantee holds for each
 initialization. Noise is measured on the peers' mean after one round, which mixing does
 not change.
+
+``dp-gossip`` without further rounds also covers all messages, but its audit sees only
+the final models, which are a function of them.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,6 +20,7 @@ from dfl_unlearn.accounting.bounds.langevin import accumulated_noise_std
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
+from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ZeroNoiseTree,
@@ -56,7 +60,18 @@ class LangevinExperiment:
         ).certificate
         assert certificate is not None
         self.claim = AuditClaim.of(certificate)
-        bound = LangevinBound.of(run, setting.request, rounds)
+        try:
+            bound = LangevinBound.of(run, setting.request, rounds)
+        except SensitivityUnprovenError as error:
+            reason = str(error).partition(", got ")[2].rpartition(", or use")[0]
+            raise UnsupportedRequestError(
+                "run: must be proven to contract for an audit of dp-gossip, "
+                f"got {reason}"
+            ) from None
+        if certificate.covers_before:  # it states the noise on a sum of gradients
+            step = run.config.local.learning_rate / int(run.data.sizes.max())
+            std = step * certificate.noise_std
+            self.claim = replace(self.claim, noise_std=std, sensitivity=bound.shift)
         self._noise_std = bound.noise_std
         # The distance allowed by contraction counts as the certified shift.
         gathered = accumulated_noise_std(bound.contraction, run.config.rounds + rounds)
