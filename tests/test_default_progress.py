@@ -47,7 +47,10 @@ def test_unlearning_shows_its_protocol_and_its_reference(run, slow_phases, capsy
 
 def test_exact_influence_shows_its_replay(run, slow_phases, capsys):
     influence(run, 0, mode="exact")
-    assert "tracing influence > replaying: 1 of 3 rounds" in capsys.readouterr().err
+    assert (
+        "tracing influence > replaying the training: 1 of 3 rounds"
+        in capsys.readouterr().err
+    )
 
 
 def test_an_audit_shows_its_stages_unless_a_callback_does(run, slow_phases, capsys):

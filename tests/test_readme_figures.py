@@ -67,10 +67,14 @@ def test_the_text_on_the_headline_table_agrees_with_it(means):
     assert rounds_to(left["ridge before"], before)
     assert rounds_to(left["ridge one-shot-newton"], after)
     peer = means.loc["peer"]
-    (sent,) = quoted(r"(\d+) MB, twice as many bytes")
+    sent, saved = quoted(r"(\d+) MB once. Each request then saves (\d+) MB")
     prepared = peer.preparation_megabytes["ridge one-shot-newton"]
     assert rounds_to(prepared, sent)
-    assert round(prepared / peer.megabytes["ridge fast-retrain"], 1) == 2
+    each = peer.megabytes
+    saving = each["ridge fast-retrain"] - each["ridge one-shot-newton"]
+    assert rounds_to(saving, saved)
+    quoted("pays off with the third request")
+    assert 2 * saving < prepared < 3 * saving
     (epsilon,) = quoted(r"ε = (\d+(?:\.\d+)?)")
     assert float(epsilon) == peer.epsilon["newton-fisher"]
     quoted("bitwise identical")

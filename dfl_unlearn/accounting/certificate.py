@@ -60,7 +60,8 @@ SEES: dict[Scope, str] = {
     "release": "observers who see only one peer's final model",
     "joint": "observers who see only the peers' final models",
     "view": "observers who see only one peer's incoming messages after the request",
-    "view_joint": "observers who see only the messages sent after the request",
+    "view_joint": "observers who see every message after the request, but nothing "
+    "from before it",
     "transcript": "observers who see only the transcript of the token walk",
 }
 """The observers that a guarantee protects against, by scope."""
@@ -295,8 +296,8 @@ class Certificate:
                 else SEES[self.scope]
             )
             head = (
-                f"{status} — {self.method} protects the forget set of request "
-                f"{self.request_id} against {whom}"
+                f"{status} — {self.method} (forget request {self.request_id}). "
+                f"The guarantee holds against {whom}."
             )
         left = (
             "what the remaining data reveal about the forget set"

@@ -57,9 +57,10 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     who = format_peer(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
     lines = [
-        f"INFLUENCE  How much each model depends on {who}'s data{MEASURED[trace.mode]}",
-        "  Each peer has a share of the influence, and all shares sum to 100 %.",
-        f"  A row gives the share per peer at one distance from {who}, in hops.",
+        f"INFLUENCE  How the influence of {who}'s data spreads{MEASURED[trace.mode]}",
+        f"  In each round, {who}'s influence on all models together counts as 100 %.",
+        f"  Rows group the peers by their distance from {who}. Cells show the average "
+        "share per peer.",
         "  hops peers" + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):

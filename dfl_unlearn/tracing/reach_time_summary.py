@@ -51,11 +51,10 @@ class Reach:
         end = f"by the last round ({self.rounds})"
         if self.everybody is None:
             return f"{start} {self.reached} of {self.peers} peers {end}{how}."
-        half = f"{50 / self.peers:.3g} %"
+        half = "half as much influence as the average peer"
         later = (
-            f"Some peers' shares never reached {half}"
+            f"Some peers never received {half}"
             if self.half is None
-            else f"By round {self.half}, every peer's share had reached {half}"
+            else f"By round {self.half}, every peer had received at least {half}"
         )
-        even = f"an even split would be {100 / self.peers:.3g} %"
-        return f"{start} all peers by round {self.everybody}{how}. {later} ({even})."
+        return f"{start} all peers by round {self.everybody}{how}. {later}."

@@ -120,7 +120,7 @@ class Replay:
             start,
         )
         steps = range(start.round, start.round + rounds)
-        for t in counted(steps, "replaying", "rounds"):
+        for t in counted(steps, "replaying the training", "rounds"):
             backend.advance(t)
             yield backend.gather()
 

@@ -25,7 +25,7 @@ from dfl_unlearn.engine.personal_state import (
 )
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.memory_estimate import retraining_memory
-from dfl_unlearn.engine.training.protocol_timer import read_work_clock
+from dfl_unlearn.engine.training.pausable_stopwatch import read_work_clock
 from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import (
     DflUnlearnError,

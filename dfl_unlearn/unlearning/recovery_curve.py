@@ -31,7 +31,7 @@ from dfl_unlearn.engine.scoring.inference import (
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import samples_per_round
-from dfl_unlearn.engine.training.protocol_timer import untimed
+from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.engine.training.round_observer import (
     observer_of_rounds,
     observing_rounds,

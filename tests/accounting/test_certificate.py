@@ -92,8 +92,8 @@ def test_a_certified_claim_has_its_numbers_and_no_reasons():
     text = str(given)
     first, second, third = text.splitlines()[:3]
     assert first == (
-        "CERTIFIED — newton-fisher protects the forget set of request r7 against "
-        "observers who see only the peers' final models"
+        "CERTIFIED — newton-fisher (forget request r7). The guarantee holds against "
+        "observers who see only the peers' final models."
     )
     assert second == (
         "  guarantee: with (ε, δ) = (1, 1e-05), the result is indistinguishable from "

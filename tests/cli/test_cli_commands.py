@@ -45,7 +45,7 @@ def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
     assert "... training 8 peers" in err
     assert "not converged" not in out
     # The number of lines on elapsed time depends on the machine.
-    lines = re.sub(r"(?m)^\.\.\. demo: .*\n", "", err + out).splitlines()
+    lines = re.sub(r"(?m)^\.\.\. demo\b.*\n", "", err + out).splitlines()
     (exact,) = (k for k, line in enumerate(lines) if line.startswith("EXACT UNL"))
     (next_steps,) = (k for k, line in enumerate(lines) if line.startswith("Next:"))
     assert exact < 70

@@ -32,7 +32,7 @@ Peer 3 plants a backdoor: it gives half of its images a white corner (the trigge
 and the label 0.
 Four protocols then unlearn peer 3's data (the forget set) and keep the rest \
 (the retain set):
-  newton-fisher  Newton steps on the retain set, plus noise
+  newton-fisher  Newton steps on the retain set, then noise and brief training
   rr-du          randomized-restart decentralized unlearning: noise, then \
 random-walk training
   fine-tune      further training on the retain set

@@ -37,7 +37,7 @@ from dfl_unlearn.engine.rounds.least_squares_backend import (
 )
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.protocol_timer import read_work_clock
+from dfl_unlearn.engine.training.pausable_stopwatch import read_work_clock
 from dfl_unlearn.errors import ResourceError, UnsupportedModelError
 from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE
 from dfl_unlearn.models.curvature.lbfgs import quasi_newton_minimize
@@ -81,7 +81,7 @@ class Statistics:
     holder: int | None = None
 
     @classmethod
-    def of(cls, run: TrainedRun) -> "Statistics | None":
+    def find_for_run(cls, run: TrainedRun) -> "Statistics | None":
         """Return a run's statistics, or None if none match its state and data."""
         for peer, kept in run.personal.items():
             if _KEY in kept and kept[_KEY].equal(

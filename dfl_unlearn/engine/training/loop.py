@@ -67,12 +67,12 @@ from dfl_unlearn.engine.training.checkpointer_interface import (
 from dfl_unlearn.engine.training.curvature_statistics import with_curvature_statistics
 from dfl_unlearn.engine.training.divergence_warning import DivergenceMonitor
 from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
+from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.engine.training.privacy_spending import (
     rng_after_request,
     spend_training_privacy_budget,
     with_storable_record_parts,
 )
-from dfl_unlearn.engine.training.protocol_timer import untimed
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.engine.training.round_observer import observer_of_rounds
 from dfl_unlearn.errors import InvalidArgumentError

@@ -217,7 +217,7 @@ class _ManyRunAudit:
         exact.setting = in_float64(self._setting)
         rows = map_replicas(
             "control without noise",
-            exact.bare,
+            exact.models_at_release,
             params[:count],
             still,
             self._progress,
@@ -238,7 +238,7 @@ class _ManyRunAudit:
         trees = self._replica_rng_trees("noise", count)
         starts = self._target.expand(count, *self._target.shape)
         rows = map_replicas(
-            "measuring noise", worlds.bare, starts, trees, self._progress
+            "measuring noise", worlds.models_at_release, starts, trees, self._progress
         )
         noise = (rows - self._target) / worlds.scales[:, None]
         samples = noise[:, : worlds.sources].numpy()

@@ -92,7 +92,7 @@ def audit_noise_std(
         trained = replica_rng_trees(run, "unlearned", min(_TRAINED, count))
         params = worlds.trained(trained)
         still = [ZeroNoiseTree(tree.seed) for tree in trained]
-        rows = map_replicas("shift", worlds.bare, params, still, told)
+        rows = map_replicas("shift", worlds.models_at_release, params, still, told)
     samples = first[:, : worlds.sources].numpy()
     stds = np.atleast_1d(measured_std(samples))
     claimed = claim.noise_std or 0.0
@@ -137,7 +137,7 @@ def release_for_two_requests(
     again = build_audit_experiment(replace(worlds.setting, request=other), protocol)
     starts = target.expand(len(trees), *target.shape)
     found = [
-        (map_replicas(stage, one.bare, starts, trees, progress) - target)
+        (map_replicas(stage, one.models_at_release, starts, trees, progress) - target)
         / worlds.scales[:, None]
         for stage, one in (("first release", worlds), ("second release", again))
     ]

@@ -88,7 +88,7 @@ def set_aside_outdated_cases(root: Path, digests: Inputs) -> set[str]:
     return outdated
 
 
-def with_first_initialization(
+def with_original_initial_weights(
     root: Path, cases: Sequence[PlannedCase], objects: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Give untrained modules the random weights with which the folder's cases began.

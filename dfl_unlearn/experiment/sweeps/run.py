@@ -24,7 +24,7 @@ from dfl_unlearn.experiment.sweeps.case_input_digests import (
     input_digests,
     inputs_of,
     set_aside_outdated_cases,
-    with_first_initialization,
+    with_original_initial_weights,
 )
 from dfl_unlearn.experiment.sweeps.case_serialization import Task, serialize_inputs
 from dfl_unlearn.experiment.sweeps.failure_log import (
@@ -141,7 +141,7 @@ def run_sweep(
     sweep = with_folder_version_defaults(root, sweep)
     with showing_progress(progress), phase("planning the sweep"):
         cases = sweep.cases(pages=pages)
-        objects = with_first_initialization(root, cases, sweep.objects)
+        objects = with_original_initial_weights(root, cases, sweep.objects)
         inputs = {case.name: inputs_of(case.experiment, objects) for case in cases}
         digests = input_digests(inputs)
         plan = serialize_plan(sweep, cases, digests)

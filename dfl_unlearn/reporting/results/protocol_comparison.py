@@ -167,7 +167,7 @@ class ComparisonTable:
 
     @property
     def headline(self) -> str:
-        """One sentence on the forget set and the effect on the first metric."""
+        """A summary of the forget set and the effect on the first metric."""
         tried = [row for row in self.rows if row.outcome is not None]
         if self.request.is_nothing:
             return "The forget set is empty: the models are unchanged."
@@ -190,8 +190,10 @@ class ComparisonTable:
             again = [
                 _format_rounded(column, r) for r in self.rows if r.world == "reference"
             ]
-            parts += [f"{x} after retraining" for x in again if x not in said]
-        return f"Forgetting {self.what}: {start} before unlearning; {'; '.join(parts)}."
+            parts += [f"{x} with retraining" for x in again if x not in said]
+        after = ", and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
+        result = f" It is {after}." if after else ""
+        return f"Forgetting {self.what}: {start} before unlearning.{result}"
 
 
 def default_metric_columns(run: TrainedRun) -> tuple[Column, ...]:
@@ -441,10 +443,10 @@ def _describe_protocols_per_value(column: Column, tried: Sequence[Row]) -> list[
     if len(rows) > MOST_NAMED:
         low, high = _format_rounded(column, rows[0]), _format_rounded(column, rows[-1])
         span = low if low == high else f"{low} to {high}"
-        return [f"{span} after the {len(rows)} protocols"]
+        return [f"{span} with the {len(rows)} protocols"]
     values = dict.fromkeys(_format_rounded(column, row) for row in rows)
     return [
-        f"{value} after "
+        f"{value} with "
         + _join_names(
             [row.name for row in tried if _format_rounded(column, row) == value]
         )

@@ -46,12 +46,13 @@ def forgetting_note(
         return ""
 
     def scores(metric: str, *worlds: Mapping[str, float]) -> str:
-        shown = (
+        first, second, *third = (
             f"{100 * x:.1f} %" if metric in _FRACTIONS else f"{x:.3g}"
             for x in (world[metric] for world in worlds)
         )
-        words = zip(shown, ("before", "after", "after retraining"), strict=False)
-        return f"{_TITLES[metric]} is {', '.join(map(' '.join, words))}"
+        change = "stayed at" if first == second else f"went from {first} to"
+        reference = f", whereas retraining gives {third[0]}" if third else ""
+        return f"{_TITLES[metric]} {change} {second}{reference}"
 
     if retrained.keys().isdisjoint(known):
         still = all(

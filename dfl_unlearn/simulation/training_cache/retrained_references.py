@@ -28,7 +28,7 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
 )
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.training.protocol_timer import (
+from dfl_unlearn.engine.training.pausable_stopwatch import (
     add_cached_work_seconds,
     read_work_clock,
     untimed,

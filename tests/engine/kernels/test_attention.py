@@ -18,7 +18,7 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.kernels import selection
-from dfl_unlearn.engine.kernels.loops import dropout_masks, token_linear
+from dfl_unlearn.engine.kernels.loops import dropout_masks, sequence_linear_layer
 from dfl_unlearn.engine.kernels.loops.attention import _CompiledAttentionMode
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
@@ -155,11 +155,11 @@ def test_linear_layers_are_those_of_torch(rows, inputs, outputs, in_c, biased):
 
 def test_other_types_are_not_plain():
     x = torch.ones(2, 2)
-    assert token_linear.are_c_compatible(x, None, nn.Parameter(x))
+    assert sequence_linear_layer.are_c_compatible(x, None, nn.Parameter(x))
     for other in (x.double(), x.half(), x.to_sparse(), x.to("meta")):
-        assert not token_linear.are_c_compatible(x, other)
+        assert not sequence_linear_layer.are_c_compatible(x, other)
     with torch.autocast("cpu"):
-        assert not token_linear.are_c_compatible(x)
+        assert not sequence_linear_layer.are_c_compatible(x)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])

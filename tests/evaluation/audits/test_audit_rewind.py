@@ -120,9 +120,9 @@ def test_from_the_target_the_protocol_ends_at_the_target(run):
     silent = ZeroNoiseTree("audit/0/x")
     target = worlds.target.rows
     torch.testing.assert_close(
-        worlds.bare(target, silent), target, rtol=1e-12, atol=1e-14
+        worlds.models_at_release(target, silent), target, rtol=1e-12, atol=1e-14
     )
-    assert worlds.shift(worlds.bare(run.state.params, silent)) > 0.01
+    assert worlds.shift(worlds.models_at_release(run.state.params, silent)) > 0.01
     assert worlds.shift(run.state.params) > 0.01
 
 

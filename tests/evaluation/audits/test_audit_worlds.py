@@ -120,7 +120,7 @@ def test_from_the_target_the_protocol_is_its_certifier(name, dtype):
     # In float32 the token starts from a rounded target.
     close = 1e-11 if dtype == "float64" else 1e-5
     torch.testing.assert_close(ours, theirs, rtol=close, atol=close)
-    bare = worlds.bare(target, ZeroNoiseTree("audit/0/x"))
+    bare = worlds.models_at_release(target, ZeroNoiseTree("audit/0/x"))
     assert worlds.shift(bare) < (1e-12 if dtype == "float64" else 1e-6)
 
 
@@ -128,7 +128,7 @@ def test_a_requester_that_corrects_alone_stays_within_its_cap():
     run = l6_run()
     protocol = NewtonFisher(scope="view_joint", curvature="local", residual_cap=2.0)
     worlds = build_audit_experiment(AuditSetting.of(run, REQUEST), protocol)
-    rows = worlds.bare(run.state.params, ZeroNoiseTree("audit/0/x"))
+    rows = worlds.models_at_release(run.state.params, ZeroNoiseTree("audit/0/x"))
     assert 0 < worlds.shift(rows) <= 2.0
     seen = worlds.unlearned(run.state.params, RngTree("audit/0/x"))
     assert seen.shape == (12, 4)

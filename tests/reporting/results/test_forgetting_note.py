@@ -53,8 +53,8 @@ def test_progress_on_one_telling_score_is_enough():
     again = {"attack-success": 0.0, "forget-accuracy": 0.1}
     worlds = {"before": before, "retrained": again}
     assert forgetting_note("it", "none", after=before, **worlds) == (
-        "it forgot almost nothing: the peers' mean attack success rate is 90.0 % "
-        "before, 90.0 % after, 0.0 % after retraining."
+        "it forgot almost nothing: the peers' mean attack success rate stayed at "
+        "90.0 %, whereas retraining gives 0.0 %."
     )
     after = before | {"forget-accuracy": 0.2}
     assert not forgetting_note("it", "none", after=after, **worlds)

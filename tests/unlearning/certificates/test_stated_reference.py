@@ -53,8 +53,8 @@ def test_retraining_claims_a_run_that_never_had_the_samples_only_if_it_is_one(
         ("fast-retrain", "L-BFGS from zero without the forget set"),
         (
             "newton-fisher",
-            "an ideal run of this protocol, whose Newton steps reach the exact "
-            "minimizer on the retain set",
+            "an ideal result: the exact minimizer on the retain set, followed by the "
+            "same noise and training",
         ),
     ],
 )

@@ -29,7 +29,7 @@ from dfl_unlearn import (
     zoo,
 )
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.engine.training import curvature_statistics, protocol_timer
+from dfl_unlearn.engine.training import curvature_statistics, pausable_stopwatch
 from dfl_unlearn.engine.training.curvature_statistics import (
     Statistics,
     label_sampling_uniforms,
@@ -171,7 +171,7 @@ def test_preparation_is_no_part_of_the_requests_time(monkeypatch):
     real = curvature_statistics._hessian_statistics
 
     def slow(run, transport):
-        protocol_timer.add_cached_work_seconds(1e6)
+        pausable_stopwatch.add_cached_work_seconds(1e6)
         return real(run, transport)
 
     monkeypatch.setattr(curvature_statistics, "_hessian_statistics", slow)
@@ -195,7 +195,7 @@ def test_another_requester_fetches_the_reduced_statistics(model):
     other = unlearn(first.as_run(), ForgetRequest.samples(peer=3, indices=[9]), LOOSE)
     assert (again.cost.messages, other.cost.messages) == (N - 1, N - 1 + 2)
     assert again.preparation is other.preparation is None
-    assert Statistics.of(other.as_run()).holder == 3
+    assert Statistics.find_for_run(other.as_run()).holder == 3
 
 
 @every_model
@@ -293,7 +293,7 @@ def test_later_requests_subtract_from_the_same_sums(weighting, no_noise):
         assert error_of(outcome) <= bound_of(outcome)
         run = outcome.as_run()
         # The sums are those of the retain set, with its weights, at the first point.
-        shared = Statistics.of(run).shared
+        shared = Statistics.find_for_run(run).shared
         gradient = network_objective(run).gradient(shared["point"])
         found = shared["sums"][: run.model.size] + shared["point"]
         torch.testing.assert_close(found, gradient, rtol=0, atol=1e-14)
@@ -380,7 +380,7 @@ def test_reduced_factors_are_those_of_the_retain_set():
     expected = kronecker_factor_sums(
         retained, run.state.mean(), label_sampling_uniforms(run)
     ).sums
-    torch.testing.assert_close(Statistics.of(after).shared["sums"], expected)
+    torch.testing.assert_close(Statistics.find_for_run(after).shared["sums"], expected)
 
 
 @pytest.mark.long
@@ -411,15 +411,15 @@ def test_parameters_of_other_layers_stay_and_are_named(no_noise):
 def test_a_commit_keeps_the_reduced_statistics_and_no_others(model, tmp_path):
     simulate("ring", *settings(model), folder=tmp_path / "run")
     run = load_run(tmp_path / "run", data=peers())
-    assert Statistics.of(run).holder is None
+    assert Statistics.find_for_run(run).holder is None
     unlearn(run, REQUESTS["peer"], LOOSE, folder=run.folder)
     outcome = unlearn(run, SAMPLES, LOOSE, folder=run.folder)
     assert load_outcomes(run)[-1].preparation == outcome.preparation
     commit_outcome(outcome)
     assert [path.parent.name for path in tmp_path.rglob("personal.*")] == ["state"]
     reloaded = load_run(tmp_path / "run", data=peers())
-    for name, value in Statistics.of(outcome.as_run()).shared.items():
-        assert Statistics.of(reloaded).shared[name].equal(value)
+    for name, value in Statistics.find_for_run(outcome.as_run()).shared.items():
+        assert Statistics.find_for_run(reloaded).shared[name].equal(value)
     later = unlearn(reloaded, REQUESTS["peer"], LOOSE)
     expected = unlearn(outcome.as_run(), REQUESTS["peer"], LOOSE)
     assert later.preparation is None
@@ -434,7 +434,7 @@ def test_a_lost_state_is_replayed_with_its_statistics(model, tmp_path):
     (run.folder / "state/final.safetensors").unlink()
     again = resume_and_replay_requests(run.folder, data=peers())
     assert again.state.params.equal(run.state.params)
-    assert Statistics.of(again).holder == 2
+    assert Statistics.find_for_run(again).holder == 2
 
 
 @pytest.mark.parametrize("other", ["newton-fisher", "at-peer"])
@@ -455,7 +455,11 @@ def test_further_training_voids_the_statistics(record, tmp_path):
     assert bool(list(tmp_path.rglob("personal.*"))) == (record is STORED)
     found = unlearn(longer, REQUESTS["peer"], NAME)
     assert found.preparation is not None
-    assert Statistics.of(found.as_run()).shared["point"].equal(longer.state.mean())
+    assert (
+        Statistics.find_for_run(found.as_run())
+        .shared["point"]
+        .equal(longer.state.mean())
+    )
 
 
 def test_states_from_elsewhere_are_served():
@@ -488,6 +492,6 @@ def test_what_cannot_be_stored_is_refused_before_training():
     small = replace(STORED, memory_budget=1000)
     with pytest.raises(ResourceError, match=r"at least 10080 .* got 1000.*'size'"):
         simulate("ring", *settings("logistic", record=small))
-    assert not Statistics.of(
+    assert not Statistics.find_for_run(
         trained("logistic", record=small, peer_weighting="size")
     ).own

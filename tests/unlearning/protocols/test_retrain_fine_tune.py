@@ -13,7 +13,7 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training import loop, protocol_timer
+from dfl_unlearn.engine.training import loop, pausable_stopwatch
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
@@ -176,7 +176,7 @@ def test_the_time_of_retraining_leaves_out_evaluation(monkeypatch, tmp_path):
     run = simulate("ring", DATA, "logistic", replace(CONFIG, evaluate_every=2))
     saved = run.save(tmp_path / "run")
     monkeypatch.setattr(
-        protocol_timer, "time", SimpleNamespace(perf_counter=lambda: now[0])
+        pausable_stopwatch, "time", SimpleNamespace(perf_counter=lambda: now[0])
     )
     monkeypatch.setattr(Inline, "advance", taking(1, Inline.advance))
     scores = taking(100, loop.scores_and_consensus_distance)

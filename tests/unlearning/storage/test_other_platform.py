@@ -208,11 +208,11 @@ def test_curvature_statistics_belong_to_the_restored_state(tmp_path):
         run = commit(
             trained(tmp_path, replace(CONFIG, record=record)), "one-shot-newton"
         )
-    assert Statistics.of(run) is not None
+    assert Statistics.find_for_run(run) is not None
     for place in tmp_path.rglob("released-*"):
         place.unlink()
     assert not torch.equal(restored(tmp_path).state.params, run.state.params)
-    assert Statistics.of(load_run(tmp_path, data=DATA)) is not None
+    assert Statistics.find_for_run(load_run(tmp_path, data=DATA)) is not None
 
 
 @pytest.mark.parametrize(

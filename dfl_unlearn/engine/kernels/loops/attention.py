@@ -20,7 +20,10 @@ from torch.overrides import TorchFunctionMode
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 from dfl_unlearn.engine.kernels.compiler import load_library
 from dfl_unlearn.engine.kernels.loops.dropout_masks import draw_mask
-from dfl_unlearn.engine.kernels.loops.token_linear import are_c_compatible, linear
+from dfl_unlearn.engine.kernels.loops.sequence_linear_layer import (
+    are_c_compatible,
+    linear,
+)
 
 _SIZES = ("rows", "heads", "queries", "keys", "width", "causal")
 

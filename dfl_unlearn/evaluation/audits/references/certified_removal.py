@@ -56,7 +56,7 @@ class RemovalExperiment(ReplicatedExperiment):
         outcome = self.protocol.unlearn(view, self.setting.request, tree)
         return self._target_minus_gradient(outcome.state.params)
 
-    bare = unlearned
+    models_at_release = unlearned
 
     def noised_release(
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]

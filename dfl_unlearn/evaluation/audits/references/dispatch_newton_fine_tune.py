@@ -159,7 +159,7 @@ class NewtonExperiment(ReplicatedExperiment):
         )
         return torch.cat([rows, after.params], dim=1).double()
 
-    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+    def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return all peers' models before the recovery rounds."""
         bare = replace(self.protocol, recovery_rounds=0)
         rows = self._run_protocol(in_float64(self.setting), bare, params, tree)
@@ -220,7 +220,7 @@ class FineTuneExperiment(ReplicatedExperiment):
         )
         return rows.to(self.setting.run.config.torch_dtype).double()
 
-    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+    def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return all peers' models after the protocol, in float64."""
         view = in_float64(self.setting).view(params, tree)
         return self.protocol.unlearn(view, self.setting.request, tree).state.params

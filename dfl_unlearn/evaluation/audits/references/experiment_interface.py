@@ -153,7 +153,7 @@ class AuditExperiment(Protocol):
         """
         ...
 
-    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+    def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return the protocol's release for one replica, before any post-processing.
 
         ``params`` and the result are ``(N, P)``. Arithmetic and result are float64; a

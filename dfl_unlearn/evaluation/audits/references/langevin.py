@@ -117,7 +117,7 @@ class LangevinExperiment:
         )
         return never + (starts - self.target.rows)
 
-    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+    def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return the noise-free result, or the models plus one round's noise."""
         if isinstance(tree, ZeroNoiseTree):
             return self._still

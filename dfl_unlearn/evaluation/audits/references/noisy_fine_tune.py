@@ -87,7 +87,7 @@ class NoisyFineTuneExperiment:
         after = continue_replicas(restarted, self._unseen, rows, rounds, trees, begin=0)
         return self._to_ball_units(torch.cat([rows, after.params], dim=1))
 
-    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+    def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return all peers' models at the release, in float64."""
         return self._run_protocol(in_float64(self.setting), 0, params, tree)
 

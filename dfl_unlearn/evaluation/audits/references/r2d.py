@@ -89,7 +89,7 @@ class RewindExperiment:
         )
         return rows.to(self.setting.run.config.torch_dtype).double()
 
-    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+    def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return all models after the protocol, in float64.
 
         A state at the target is given the checkpoints of retraining. The repeated steps

@@ -82,7 +82,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
             found.append(path.points())
         return torch.stack(found)
 
-    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+    def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return the noised starting point before projection onto the public ball."""
         view = in_float64(self.setting).view(params, tree)
         if self._claim.variant.ball is not None:  # the ball changes the release

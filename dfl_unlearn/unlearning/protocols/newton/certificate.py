@@ -182,9 +182,9 @@ def build_certificate(
             ),
         ),
         notes=(
-            "the reference is an ideal run of this protocol, whose Newton steps reach "
-            f"the exact {variant.target_in_full}; that run then adds noise and resumes "
-            "training in the same way, and is not a finite retraining run",
+            "the reference is an ideal result: the exact "
+            f"{variant.target_in_full}, followed by the same noise and training, "
+            "not a finite retraining run",
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in recovery batches stay empty) are treated as "
             "public",

@@ -19,7 +19,7 @@ from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import initial_params, samples_per_round
-from dfl_unlearn.engine.training.protocol_timer import untimed
+from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.models.curvature.block_fisher import BlockFisher, single_block
 from dfl_unlearn.models.curvature.inverse_hessian_solvers import lissa
 from dfl_unlearn.models.curvature.kfac import KfacFisher

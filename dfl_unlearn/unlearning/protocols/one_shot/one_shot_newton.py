@@ -16,7 +16,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training import curvature_statistics as stored
-from dfl_unlearn.engine.training.protocol_timer import untimed
+from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -118,7 +118,7 @@ class OneShotNewton:
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject an unsupported run, request or scope, or a release over budget."""
         self.check_model(run.model, run.data.num_classes)
-        statistics = stored.Statistics.of(run)
+        statistics = stored.Statistics.find_for_run(run)
         if statistics is None:
             stored.check_statistics_storable(run.model, run.data, run.config)
             statistics = stored.Statistics(shared={})
@@ -162,7 +162,10 @@ class OneShotNewton:
             ResidualExceedsCapError: If ``residual_cap`` is exceeded; nothing is
                 released.
         """
-        statistics, cost = stored.Statistics.of(run), run.info.get(stored.PREPARATION)
+        statistics, cost = (
+            stored.Statistics.find_for_run(run),
+            run.info.get(stored.PREPARATION),
+        )
         if statistics is None:
             with untimed():
                 statistics, cost = stored.compute_curvature_statistics(run)
