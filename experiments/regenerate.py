@@ -76,7 +76,6 @@ MANIF_ON_MNIST = (
 )
 CIFAR = ('data=["cifar10"]', 'places=["one model"]', 'settings=["random-10"]')
 JOBS = (
-    job("attack_methods", "table.csv"),
     job("audit_grid", "table.csv"),
     job("certified_images", "table.csv", "certified_images.png"),
     job("certified_networks", "table.csv", "accuracy.png"),
@@ -108,7 +107,6 @@ JOBS = (
     job("dilution", "table.csv", "dilution.png"),
     job("epidemic_learning", "table.csv", "accuracy.png"),
     job("gossip_algorithms", "table.csv", "gossip_algorithms.png"),
-    job("graph_peers", "table.csv", "verdicts=verdicts.csv", "left.png"),
     job(
         "graph_unlearning_verify",
         "table.csv",
@@ -130,7 +128,6 @@ JOBS = (
     job("one_shot", "convex=convex.csv", "networks=networks.csv", "one_shot.png"),
     job("pairwise_privacy", "table.csv", "epsilon.png"),
     job("poisoned_peer", "table.csv", "reach.png"),
-    job("private_training", "table.csv"),
     job("reconstruction", "summary.csv"),
     job("reproduce_ahsan2026", "table.csv", script="reproduce/ahsan2026.py"),
     job(

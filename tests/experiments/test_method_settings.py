@@ -15,13 +15,11 @@ SCRIPTS = Path(__file__).parents[2] / "experiments"
 def scripts(monkeypatch):
     monkeypatch.syspath_prepend(str(SCRIPTS))
     before = set(sys.modules)
-    import attack_methods
     import compare_methods
     import tune_forget_learning_rate
 
     yield {
         "compare": compare_methods,
-        "attack": attack_methods,
         "tune": tune_forget_learning_rate,
     }
     for name in set(sys.modules) - before:
@@ -36,9 +34,6 @@ def scripts(monkeypatch):
         ("compare", "settings", ("clas",), "class"),
         ("compare", "places", ("networks",), "network"),
         ("compare", "methods", ("salun", "scrubb"), "scrub"),
-        ("attack", "data", "minst", "mnist"),
-        ("attack", "settings", ("random10",), "random-10"),
-        ("attack", "methods", ("salum",), "salun"),
         ("tune", "data", "digit", "digits"),
         ("tune", "settings", ("users",), "user"),
         ("tune", "methods", ("fine_tune",), "fine-tune"),

@@ -16,7 +16,6 @@ NAMES = sorted(p.stem for p in SCRIPTS.glob("*.py") if "\nQUICK = " in p.read_te
 # The longest presets. Other tests check the tables of these scripts or run their
 # methods.
 SLOW = {
-    "attack_methods",
     "certified_images",
     "certified_networks",
     "certified_rewind",
@@ -24,7 +23,6 @@ SLOW = {
     "deletion_capacity",
     "influence_spread",
     "gossip_algorithms",
-    "graph_peers",
     "compare_methods",
     "compare_protocols",
     "dilution",
