@@ -69,9 +69,9 @@ def _exact_unlearning_lines(result: "ProtocolComparison") -> list[str]:
     table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
     return [
         "EXACT UNLEARNING  The same experiment with a least-squares classifier on "
-        "random features",
-        "one-shot-newton removes the data in one step. The baseline, fast-retrain, "
-        "refits from scratch.",
+        "random features.",
+        "Here, one-shot-newton removes the data in one step. The baseline, "
+        "fast-retrain, refits from scratch.",
         *table,
         *textwrap.wrap(_describe_one_shot(result), 100, break_on_hyphens=False),
     ]

@@ -51,10 +51,10 @@ class Reach:
         end = f"by the last round ({self.rounds})"
         if self.everybody is None:
             return f"{start} {self.reached} of {self.peers} peers {end}{how}."
-        half = "half as much influence as the average peer"
+        even = f"An even spread would give each peer {100 / self.peers:.3g} %"
         later = (
-            f"Some peers never received {half}"
+            "Some peers never had half of that"
             if self.half is None
-            else f"By round {self.half}, every peer had received at least {half}"
+            else f"Every peer had at least half of that by round {self.half}"
         )
-        return f"{start} all peers by round {self.everybody}{how}. {later}."
+        return f"{start} all peers by round {self.everybody}{how}. {even}. {later}."

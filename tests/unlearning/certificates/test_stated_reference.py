@@ -53,8 +53,8 @@ def test_retraining_claims_a_run_that_never_had_the_samples_only_if_it_is_one(
         ("fast-retrain", "L-BFGS from zero without the forget set"),
         (
             "newton-fisher",
-            "an ideal result: the exact minimizer on the retain set, followed by the "
-            "same noise and training",
+            "an ideal run that finds the exact minimizer on the retain set, adds the "
+            "same noise and resumes training",
         ),
     ],
 )

@@ -182,8 +182,8 @@ def build_certificate(
             ),
         ),
         notes=(
-            "the reference is an ideal result: the exact "
-            f"{variant.target_in_full}, followed by the same noise and training, "
+            "the reference is an ideal run that finds the exact "
+            f"{variant.target_in_full}, adds the same noise and resumes training, "
             "not a finite retraining run",
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in recovery batches stay empty) are treated as "
