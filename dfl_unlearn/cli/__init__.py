@@ -8,6 +8,7 @@ import atexit
 import errno
 import gc
 import inspect
+import os
 import sys
 from collections.abc import Sequence
 from typing import Any, NoReturn
@@ -82,6 +83,8 @@ def _tune_process_for_demo() -> None:
     Other commands may run for long, or run users' code with threads and open files.
     """
     FORK_ALLOWED.set(cores() > 1)
+    # The matrices are tiny, and idle threads would spin on the other process's core.
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
     gc.disable()
     atexit.register(gc.freeze)
 
