@@ -70,8 +70,8 @@ def _exact_unlearning_lines(result: "ProtocolComparison") -> list[str]:
     return [
         "EXACT UNLEARNING  The same experiment with a least-squares classifier on "
         "random features.",
-        "Here, one-shot-newton removes the data in one step. The baseline, "
-        "fast-retrain, refits from scratch.",
+        "It compares one-shot-newton (a single step), fine-tune and fast-retrain "
+        "(a new fit from scratch).",
         *table,
         *textwrap.wrap(_describe_one_shot(result), 100, break_on_hyphens=False),
     ]

@@ -58,9 +58,9 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     width = max(11, len(f" round {rounds}"))
     lines = [
         f"INFLUENCE  How the influence of {who}'s data spreads{MEASURED[trace.mode]}",
-        f"  Rows group the peers by their distance from {who}.",
-        f"  Each cell is the share of {who}'s total influence found in an average "
-        "model of that group.",
+        "  In each round, the peers' shares of this influence add up to 100 %.",
+        f"  Rows group the peers by their distance from {who}. Cells show the average "
+        "share per peer.",
         "  hops peers" + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):

@@ -51,10 +51,10 @@ class Reach:
         end = f"by the last round ({self.rounds})"
         if self.everybody is None:
             return f"{start} {self.reached} of {self.peers} peers {end}{how}."
-        even = f"An even spread would give each peer {100 / self.peers:.3g} %"
+        half = f"{50 / self.peers:.3g} %, which is half of an equal share"
         later = (
-            "Some peers never had half of that"
+            f"Some peers' shares stayed below {half}"
             if self.half is None
-            else f"Every peer had at least half of that by round {self.half}"
+            else f"By round {self.half}, every peer's share had reached {half}"
         )
-        return f"{start} all peers by round {self.everybody}{how}. {even}. {later}."
+        return f"{start} all peers by round {self.everybody}{how}. {later}."

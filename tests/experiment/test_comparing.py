@@ -259,7 +259,7 @@ def test_peers_that_disagree_have_not_converged():
 def test_the_headline_of_a_class_is_about_its_test_rows(run):
     headline = compare(run, ForgetRequest.class_(3), "newton-fisher").headline
     assert headline.startswith("Forgetting class 3")
-    assert headline.endswith("It is 0 % with newton-fisher, and 0 % with retraining.")
+    assert headline.endswith("it is 0 % with newton-fisher, and 0 % with retraining.")
 
 
 @pytest.mark.parametrize("which", [{"fraction": 0.5, "seed": 2}, {"rows": [0, 2]}])

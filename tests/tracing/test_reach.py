@@ -18,16 +18,17 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-ALL = "all peers by round 4. An even spread would give each peer 33.3 %."
+ALL = "all peers by round 4."
+HALF = "16.7 %, which is half of an equal share"
 
 
 @pytest.mark.parametrize(
     ("count", "words"),
     [
         (1, "2 of 3 peers by the last round (1)"),
-        (2, f"{ALL} Some peers never had half of that"),
-        (3, f"{ALL} Some peers never had half of that"),
-        (4, f"{ALL} Every peer had at least half of that by round 21"),
+        (2, f"{ALL} Some peers' shares stayed below {HALF}"),
+        (3, f"{ALL} Some peers' shares stayed below {HALF}"),
+        (4, f"{ALL} By round 21, every peer's share had reached {HALF}"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

@@ -192,8 +192,8 @@ class ComparisonTable:
             ]
             parts += [f"{x} with retraining" for x in again if x not in said]
         after = ", and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
-        result = f" It is {after}." if after else ""
-        return f"Forgetting {self.what}: {start} before unlearning.{result}"
+        result = f" Afterwards it is {after}." if after else ""
+        return f"Forgetting {self.what}: before unlearning, {start}.{result}"
 
 
 def default_metric_columns(run: TrainedRun) -> tuple[Column, ...]:
