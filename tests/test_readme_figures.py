@@ -73,7 +73,7 @@ def test_the_text_on_the_headline_table_agrees_with_it(means):
     each = peer.megabytes
     saving = each["ridge fast-retrain"] - each["ridge one-shot-newton"]
     assert rounds_to(saving, saved)
-    quoted("breaks even at the second request")
+    quoted("breaks even after about two requests")
     assert round(prepared / saving, 1) == 2
     (epsilon,) = quoted(r"ε = (\d+(?:\.\d+)?)")
     assert float(epsilon) == peer.epsilon["newton-fisher"]

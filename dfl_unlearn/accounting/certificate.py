@@ -86,7 +86,7 @@ _PARTITION = (
     "the guarantee compares the peers' training sets as they were partitioned"
 )
 NEVER_HAD = "a run that never had the forget set"
-EMPTY_POSITIONS = "retraining without the forget set, on otherwise identical batches"
+EMPTY_POSITIONS = "retraining without the forget set, reusing the first run's batches"
 """The reference of training that keeps the batches and steps of the stored samples."""
 _REFERENCE = re.compile(r"(?:the reference is|compares with) (.+?)(?:;|, not |$)")
 

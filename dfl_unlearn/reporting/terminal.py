@@ -58,7 +58,8 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     width = max(11, len(f" round {rounds}"))
     lines = [
         f"INFLUENCE  How the influence of {who}'s data spreads{MEASURED[trace.mode]}",
-        "  In each round, the peers' shares of this influence add up to 100 %.",
+        "  A peer's share is the effect of these data on its model, divided by the sum "
+        "over all models.",
         f"  Rows group the peers by their distance from {who}. Cells show the average "
         "share per peer.",
         "  hops peers" + "".join(f"{f'round {r}':>{width}}" for r in chosen),

@@ -51,10 +51,10 @@ class Reach:
         end = f"by the last round ({self.rounds})"
         if self.everybody is None:
             return f"{start} {self.reached} of {self.peers} peers {end}{how}."
-        half = f"{50 / self.peers:.3g} %, which is half of an equal share"
+        half = f"{50 / self.peers:.3g} %, half of the average share"
         later = (
             f"Some peers' shares stayed below {half}"
             if self.half is None
-            else f"By round {self.half}, every peer's share had reached {half}"
+            else f"By round {self.half}, every peer's share had reached at least {half}"
         )
         return f"{start} all peers by round {self.everybody}{how}. {later}."

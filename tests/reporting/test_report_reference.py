@@ -9,5 +9,5 @@ def test_exact_retraining_with_batches_is_not_called_a_run_that_never_had_the_da
     run = simulate("ring", data, "logistic", rounds=2)
     outcome = unlearn(run, ForgetRequest.samples(1, indices=[0]), "retrain")
     line = _guarantee_line(outcome.certificate)
-    assert "on otherwise identical batches" in line
+    assert "reusing the first run's batches" in line
     assert "never" not in line

@@ -19,7 +19,7 @@ SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
 ALL = "all peers by round 4."
-HALF = "16.7 %, which is half of an equal share"
+HALF = "16.7 %, half of the average share"
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ HALF = "16.7 %, which is half of an equal share"
         (1, "2 of 3 peers by the last round (1)"),
         (2, f"{ALL} Some peers' shares stayed below {HALF}"),
         (3, f"{ALL} Some peers' shares stayed below {HALF}"),
-        (4, f"{ALL} By round 21, every peer's share had reached {HALF}"),
+        (4, f"{ALL} By round 21, every peer's share had reached at least {HALF}"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

@@ -31,8 +31,8 @@ _BALL_ROUNDING = 1e-9  # exceeds the rounding error of norms and quotients
 _MOSTLY_NOISE = 0.1
 _LEARNS_AGAIN = (
     "The initial noise of rr-du erases the trained model, and the random walk then "
-    "trains a new one. Lowering ε adds more noise to an already erased model, so it "
-    "costs little accuracy."
+    "trains a new one. Choosing a smaller ε costs little accuracy, because the noise "
+    "erases the model either way."
 )
 
 
