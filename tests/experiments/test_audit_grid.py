@@ -3,7 +3,6 @@
 import importlib
 import json
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pandas as pd
@@ -77,11 +76,7 @@ def test_the_default_cases_issue_a_certificate_that_an_audit_can_refute(grid):
 
 def test_the_committed_table_is_the_whole_grid_and_sound(grid):
     table = pd.read_csv(EXPERIMENTS / "expected" / "audit_grid.csv")
-    settings = grid.FULL
-    if not (EXPERIMENTS / "expected" / "audit_grid.record.json").exists():
-        # The table predates the default cases, as docs/results.md says.
-        settings = replace(settings, protocols=tuple(grid.PROTOCOLS))
-    cases = ["/".join(map(str, c)) for c in grid.configurations(settings)]
+    cases = ["/".join(map(str, c)) for c in grid.configurations(grid.FULL)]
     assert sorted(table.case) == sorted(cases)
     assert len(cases) >= 50
     assert set(table.settings) == {grid.identity(grid.FULL)}
