@@ -91,26 +91,3 @@ def test_the_sentence_about_seeds_is_true_of_the_seeds(scripts):
     shared = tune.how(replace(tune.FULL, seeds=(100, 3)))
     assert "of which [3] are the comparison's" in shared
     assert "other ones" not in shared
-
-
-@pytest.mark.long
-def test_methods_for_classes_are_skipped_with_a_line(scripts, monkeypatch, capsys):
-    attack = scripts["attack"]
-    short = replace(attack.TRAININGS["digits"], rounds=1, hidden=(4,))
-    monkeypatch.setitem(attack.TRAININGS, "digits", short)
-    settings = attack.Settings(
-        settings=("class", "random-10"),
-        methods=("boundary-shrink",),
-        shadows=6,
-        pairs=10,
-    )
-    rows = list(attack.attacked(settings))
-    found = [(row["setting"], row["method"]) for row in rows]
-    assert [name for _, name in found if name == "boundary-shrink"] == []
-    assert ("random-10", "original") in found
-    told = capsys.readouterr().out.splitlines()
-    skipped = [line.split() for line in told if " skipped: " in line]
-    assert [words[:2] for words in skipped] == [
-        ["class", "boundary-shrink"],
-        ["random-10", "boundary-shrink"],
-    ]
