@@ -42,15 +42,14 @@ class Job:
         name: Name of the job and of its record.
         script: Path below ``experiments``.
         files: Path below the script's output folder, by committed name.
-        calls: The overrides of each call of the full preset.
-        stacked: Whether each call's rows are kept, rather than only the last call's.
+        calls: The overrides of each call of the full preset. The calls share their
+            output folder, and the files are taken after the last.
     """
 
     name: str
     script: str
     files: dict[str, str]
     calls: tuple[tuple[str, ...], ...] = ((),)
-    stacked: bool = False
 
 
 def job(name: str, *outputs: str, script: str = "", **more: Any) -> Job:
@@ -74,6 +73,11 @@ MANIF_ON_MNIST = (
     f'methods=["manif-smc",{MANIF},"l1-sparse","sfron","sfron + dual",'
     '"boundary-shrink"]'
 )
+DUAL_PAIRS = [
+    base + variant
+    for base in ("neg-grad-plus", "salun", "scrub", "sfron")
+    for variant in ("", " + dual")
+]
 CIFAR = ('data=["cifar10"]', 'places=["one model"]', 'settings=["random-10"]')
 JOBS = (
     job("audit_grid", "table.csv"),
@@ -97,12 +101,10 @@ JOBS = (
     ),
     job(
         "compare_methods_mnist",
-        "table.csv",
         "dual=dual.csv",
         script="compare_methods.py",
-        calls=(MNIST,),
+        calls=((*MNIST, f"methods={json.dumps(DUAL_PAIRS)}", "extra_metrics=false"),),
     ),
-    job("compare_protocols", "table.csv", "compare_protocols.png"),
     job("deletion_capacity", "table.csv", "deletion_capacity.png"),
     job("dilution", "table.csv", "dilution.png"),
     job("epidemic_learning", "table.csv", "accuracy.png"),
@@ -153,12 +155,6 @@ JOBS = (
         "full/figures/front-against-gap.png",
     ),
     job("tune_baselines", "tune_baselines.csv"),
-    job(
-        "tune_forget_learning_rate",
-        "grid.csv",
-        calls=((), ("network=true",)),
-        stacked=True,
-    ),
     job(
         "unlearning_benchmark",
         "unlearning_benchmark.csv",
@@ -253,11 +249,7 @@ def regenerate(one: Job) -> None:
                 if code_digest(one) != code:  # the cache may mix both versions
                     shutil.rmtree(folder)
                     raise JobError("the code changed during the run; run it again")
-    contents = {}
-    for name in one.files:
-        first, *rest = [(results / name).read_bytes() for results in done]
-        rows = (table.partition(b"\n")[2] for table in rest)
-        contents[name] = first + b"".join(rows) if one.stacked else [first, *rest][-1]
+    contents = {name: (done[-1] / name).read_bytes() for name in one.files}
     record = {
         "commit": commit,
         "code": code,

@@ -24,7 +24,6 @@ SLOW = {
     "influence_spread",
     "gossip_algorithms",
     "compare_methods",
-    "compare_protocols",
     "dilution",
     "sweep_privacy",
     "sweep_topology",

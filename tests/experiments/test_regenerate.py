@@ -64,7 +64,7 @@ def toy(regenerate, tmp_path, monkeypatch):
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    job = regenerate.job("toy", "table.csv", calls=(("a",), ("b",)), stacked=True)
+    job = regenerate.job("toy", "table.csv", calls=(("a",), ("b",)))
     monkeypatch.setattr(regenerate, "ROOT", tmp_path)
     monkeypatch.setattr(regenerate, "JOBS", (job,))
     monkeypatch.setattr(regenerate.metadata, "distributions", list)
@@ -102,7 +102,7 @@ def test_a_killed_job_replaces_nothing_and_resumes(regenerate, toy):
     regenerate.main(["experiments/expected/toy.csv"])
     assert (toy / "log").read_text() == "a1 a2 b1 b2 "
     table = regenerate.expected("toy.csv").read_text()
-    assert table == "case,value\na1,1\na2,1\nb1,1\nb2,1\n"
+    assert table == "case,value\nb1,1\nb2,1\n"
     record = json.loads(regenerate.expected("toy.record.json").read_text())
     assert [call["arguments"][-1] for call in record["calls"]] == ["a", "b"]
     assert record["calls"][0]["settings"] == {"value": 1}
