@@ -263,7 +263,7 @@ def pictures(
         power = dilution_weights(topology, owner, settings.followed)
         hops = topology.hops(owner)
         top, middle, low = column
-        top.set_title(f"{network}, {int(hops.max())} hops")
+        top.set_title(f"{network}, largest distance {int(hops.max())}")
         colours = INFLUENCE(np.linspace(0.98, 0.38, int(hops.max()) + 1))
         for hop, colour in enumerate(colours):
             near = hops == hop

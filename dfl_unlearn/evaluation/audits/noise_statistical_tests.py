@@ -88,32 +88,6 @@ def chance_correlation_threshold(numbers: int, sources: int, gamma: float) -> fl
     return math.tanh(-float(ndtri(gamma / (2 * pairs))) / math.sqrt(numbers - 2))
 
 
-def mean_distance_and_noise_part(
-    reference: ArrayLike, unlearned: ArrayLike, noise_std: float, gamma: float
-) -> tuple[float, float]:
-    r"""Return the distance between the two sample means and the part due to noise.
-
-    The releases have shapes ``(n0, p)`` and ``(n1, p)``. The second result is the slack
-    :math:`\sigma\sqrt{(1/n_0 + 1/n_1)\,q}`, with the ``1 - gamma`` quantile q of the
-    chi-square distribution with p degrees of freedom. With confidence ``1 - gamma``,
-    the true shift is at least the distance minus the slack.
-    """
-    from scipy.special import chdtri
-
-    validate.number(at_least=0, noise_std=noise_std)
-    validate.number(above=0, below=1, gamma=gamma)
-    worlds = [_validated_samples(given) for given in (reference, unlearned)]
-    if any(w.ndim != 2 for w in worlds) or worlds[0].shape[1] != worlds[1].shape[1]:
-        raise InvalidArgumentError(
-            "reference and unlearned: must have shapes (n0, p) and (n1, p), got "
-            f"{worlds[0].shape} and {worlds[1].shape}"
-        )
-    shift = float(np.linalg.norm(worlds[1].mean(axis=0) - worlds[0].mean(axis=0)))
-    spread = sum(1 / len(world) for world in worlds)
-    quantile = float(chdtri(worlds[0].shape[1], gamma))
-    return shift, noise_std * math.sqrt(spread * quantile)
-
-
 def _validated_samples(given: ArrayLike) -> NDArray[np.float64]:
     values = np.asarray(given, dtype=np.float64)
     if values.ndim < 2 or len(values) < 2 or not values.size:

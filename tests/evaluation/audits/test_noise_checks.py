@@ -10,7 +10,6 @@ from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     chance_correlation_threshold,
     degrees_of_freedom,
     largest_correlation,
-    mean_distance_and_noise_part,
     measured_std,
 )
 
@@ -59,22 +58,6 @@ def test_a_source_without_noise_is_alike():
     assert largest_correlation(still) == 1
 
 
-@pytest.mark.statistical
-def test_the_shift_is_found_within_its_slack():
-    # 300 pairs of worlds at 5 %: the lower end passes the truth in 5 % at most.
-    wrong = 0
-    for seed in range(300):
-        reference, unlearned = draw(2, 30, 4, seed=seed) * 0.5
-        shift, slack = mean_distance_and_noise_part(
-            reference, unlearned + 0.3, 0.5, 0.05
-        )
-        wrong += shift - slack > 0.6  # the true shift, 0.3 in each of 4 coordinates
-    assert wrong < 30
-    shift, slack = mean_distance_and_noise_part(reference, unlearned + 3.0, 0.5, 1e-3)
-    assert shift - slack > 4
-    assert mean_distance_and_noise_part(reference, reference, 0.0, 0.05) == (0, 0)
-
-
 def test_what_cannot_be_measured_is_refused():
     with pytest.raises(InvalidArgumentError, match=r"two replicas.*\(1, 3\)"):
         measured_std(draw(1, 3))
@@ -82,5 +65,3 @@ def test_what_cannot_be_measured_is_refused():
         measured_std([[0.0, math.nan], [1.0, 2.0]])
     with pytest.raises(InvalidArgumentError, match=r"two sources, got \(5, 1, 2\)"):
         largest_correlation(draw(5, 1, 2))
-    with pytest.raises(InvalidArgumentError, match=r"\(5, 2\) and \(5, 3\)"):
-        mean_distance_and_noise_part(draw(5, 2), draw(5, 3), 1.0, 0.05)
