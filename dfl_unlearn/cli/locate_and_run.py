@@ -180,7 +180,7 @@ def _print_next_steps(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
     if not run.config.faults.models and (noised or not outcomes):
         print_info(
             f"      dfl-unlearn audit {name} --replicas 100  # test the guarantees on "
-            "100 runs"
+            "100 runs; takes minutes"
         )
     config = quote(f"{folder}/config.toml")
     print_info(

@@ -167,11 +167,13 @@ def _projection_score(
     low, high = low / scale, high / scale
     size = low.shape[1]
     within = np.concatenate([low - low.mean(axis=0), high - high.mean(axis=0)])
-    covariance = within.T @ within / len(within)
-    shrink = min(1.0, max(0.01, size / len(within)))
-    whitened = (1 - shrink) * covariance + shrink * np.eye(size)
     apart = high.mean(axis=0) - low.mean(axis=0)
-    direction: Floats = np.linalg.solve(whitened, apart) / scale
+    if size < len(within):  # otherwise the covariance shrinks to the identity
+        covariance = within.T @ within / len(within)
+        shrink = max(0.01, size / len(within))
+        whitened = (1 - shrink) * covariance + shrink * np.eye(size)
+        apart = np.linalg.solve(whitened, apart)
+    direction: Floats = apart / scale
 
     def score(values: Tensor) -> Floats:
         along: Floats = centred(values) @ direction

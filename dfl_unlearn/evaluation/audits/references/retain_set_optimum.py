@@ -9,6 +9,7 @@ early show up as a difference.
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 import torch
@@ -27,6 +28,7 @@ from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
 
 _LARGEST_DENSE = 1000
 _MOST_STEPS = 100
+_NEGLIGIBLE_STEP = 1e-10  # relative to the solution
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -94,7 +96,7 @@ def minimizer_or_fixed_point(
     if model.size <= _LARGEST_DENSE:
         theta = _solve_by_dense_newton(
             objective.gradient,
-            lambda x, v: objective.hessian(x) @ v,
+            lambda x: objective.hessian(x).__matmul__,
             start,
         )
     else:
@@ -106,10 +108,14 @@ def minimizer_or_fixed_point(
 def _solve_fixed_point(equation: FixedPointEquation, n: int, size: int) -> ExactTarget:
     """Return the stacked fixed point of training."""
     start = torch.zeros((n, size), dtype=torch.float64)
+
+    def product(x: Tensor, v: Tensor) -> Tensor:
+        return equation.product(x.view(n, size), v.view(n, size)).reshape(-1)
+
     if n * size <= _LARGEST_DENSE:
         flat = _solve_by_dense_newton(
             lambda x: equation.residual(x.view(n, size)).reshape(-1),
-            lambda x, v: equation.product(x.view(n, size), v.view(n, size)).reshape(-1),
+            lambda x: partial(product, x),
             start.reshape(-1),
         )
         rows = flat.view(n, size)
@@ -123,14 +129,20 @@ def _solve_fixed_point(equation: FixedPointEquation, n: int, size: int) -> Exact
 
 def _solve_by_dense_newton(
     residual: Callable[[Tensor], Tensor],
-    product: Callable[[Tensor, Tensor], Tensor],
+    product_at: Callable[[Tensor], Callable[[Tensor], Tensor]],
     start: Tensor,
 ) -> Tensor:
-    """Solve residual = 0 by dense Newton steps until the residual stops decreasing."""
+    """Solve residual = 0 by dense Newton steps until the residual stops decreasing.
+
+    ``product_at(x)`` multiplies vectors by the Jacobian at x. The last steps only
+    change rounding errors, so they share one Jacobian.
+    """
     x, rest = start.clone(), residual(start)
     eye = torch.eye(len(start), dtype=torch.float64)
+    moved = True
     for _ in range(_MOST_STEPS):
-        jacobian = torch.stack([product(x, column) for column in eye], dim=1)
+        if moved:
+            jacobian = torch.stack(list(map(product_at(x), eye)), dim=1)
         move = torch.linalg.solve(jacobian, -rest)
         for halving in range(31):
             candidate = x + move * 0.5**halving
@@ -139,5 +151,6 @@ def _solve_by_dense_newton(
                 break
         else:
             return x
+        moved = bool(move.norm() > _NEGLIGIBLE_STEP * x.norm())
         x, rest = candidate, new
     return x

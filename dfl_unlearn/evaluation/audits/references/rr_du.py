@@ -8,6 +8,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.progress import counted
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
@@ -66,7 +67,8 @@ class TokenWalkExperiment(ReplicatedExperiment):
     ) -> Tensor:
         """Return token paths from other starting points, without the forget set."""
         found = []
-        for rows, tree in zip(starts, trees, strict=True):
+        walks = counted(trees, "comparison walks", "replicas")
+        for rows, tree in zip(starts, walks, strict=True):
             view = self.setting.view(rows, tree, seen=False)
             view = replace(view, state=PeerState(params=rows, round=view.state.round))
             route = self.protocol.route(view, self.setting.request)
