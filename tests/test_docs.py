@@ -4,10 +4,12 @@ import json
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
+from dfl_unlearn.experiment.config_files import read_experiment
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 
 ROOT = Path(__file__).parent.parent
@@ -117,6 +119,21 @@ def test_files_that_are_named_exist(path):
     pattern = rf"`((?:{folders})/[\w./-]+)`"
     named = re.findall(pattern, path.read_text())
     assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param(text, id=f"{path.relative_to(ROOT)}:{line}")
+        for path in DOCUMENTS
+        for line, text in blocks(path, "toml").items()
+        if path.name != "adding.md"  # needs plugins; see test_adding.py
+    ],
+)
+def test_a_toml_block_is_a_valid_part_of_an_experiment_file(text):
+    table = {"topology": {"use": "ring", "n": 8}} | tomllib.loads(text)
+    table.pop("sweep", None)
+    assert read_experiment(table, "block").topology.use == table["topology"]["use"]
 
 
 def test_the_readme_has_two_shell_commands_one_line_each():

@@ -146,7 +146,8 @@ class _TableParser:
                     return self._parse_table(kind, value, path, default)
         elif isinstance(value, list):
             for member in members:
-                if typing.get_origin(member) in _SEQUENCES:
+                untyped = member is Any and self._type_of(default) is Any
+                if untyped or typing.get_origin(member) in _SEQUENCES:
                     return self._parse_sequence(member, value, path)
         elif Path in members and isinstance(value, str):
             return Path(value)

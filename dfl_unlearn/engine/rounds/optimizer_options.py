@@ -82,7 +82,7 @@ def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) 
             torch_optimizers_by_name()[name]([torch.zeros(2, 3)], lr=0.1, **arguments)
             return
         together = _is_elementwise(name, hashable_options(options), weight_decay)
-    except (TypeError, ValueError, RuntimeError, AssertionError) as error:
+    except (TypeError, ValueError, IndexError, RuntimeError, AssertionError) as error:
         said = validate.strip_control_chars(
             str(error).splitlines()[0] if str(error) else ""
         )
