@@ -18,7 +18,12 @@ from ray_jobs import After, clean, hooked, on_ray
 
 from dfl_unlearn.engine.ray import runtime, worker_pool
 from dfl_unlearn.engine.ray.backend import RayBackend
-from dfl_unlearn.engine.ray.env_var_isolation import without_dashboard
+from dfl_unlearn.engine.ray.env_var_isolation import (
+    loopback_only,
+    temporary_ray_env_vars,
+    without_dashboard,
+)
+from dfl_unlearn.engine.ray.health_and_shutdown import ignore_leak_warnings
 from dfl_unlearn.engine.ray.runtime import check_loopback, ray_session, ray_sockets
 from dfl_unlearn.errors import InsecureRayError
 
@@ -40,7 +45,7 @@ class Machines:
         import ray
         from ray.cluster_utils import Cluster
 
-        with without_dashboard(ray):
+        with without_dashboard(ray), ignore_leak_warnings():
             self.cluster = Cluster(
                 initialize_head=True,
                 head_node_args={
@@ -54,7 +59,8 @@ class Machines:
         self.add()
 
     def add(self):
-        self.second = self.cluster.add_node(num_cpus=2, object_store_memory=STORE)
+        with ignore_leak_warnings():
+            self.second = self.cluster.add_node(num_cpus=2, object_store_memory=STORE)
 
     def replace(self):
         """Kill every process of the second machine and bring in another one.
@@ -65,7 +71,8 @@ class Machines:
         self.hands.submit(self._replace).result(timeout=300)
 
     def _replace(self):
-        self.cluster.remove_node(self.second, allow_graceful=False)
+        with ignore_leak_warnings():
+            self.cluster.remove_node(self.second, allow_graceful=False)
         self.add()
 
     def join(self, **fields):
@@ -78,22 +85,21 @@ class Machines:
 
 @pytest.fixture(scope="module")
 def machines():
-    patch = pytest.MonkeyPatch()
-    patch.setenv("RAY_AUTH_TOKEN", "c" * 64)
-    for name, value in runtime._ENVIRONMENT.items():
-        patch.setenv(name, value)
-    import ray
+    home = tempfile.mkdtemp(prefix="dfl-cl-")  # also holds the cluster's address
+    variables = runtime._ENVIRONMENT | {"RAY_AUTH_TOKEN": "c" * 64, "RAY_TMPDIR": home}
+    # Setting variables is not enough: Ray keeps those that an earlier test gave it.
+    with temporary_ray_env_vars(variables, alone=True):
+        import ray
 
-    # Machines are also added from a thread, which may not set handlers.
-    patch.setattr(ray._private.utils, "set_sigterm_handler", lambda handler: None)
-    home = tempfile.mkdtemp(prefix="dfl-cl-")
-    patch.setenv("RAY_TMPDIR", home)  # also for the file with the cluster's address
-    found = Machines()
-    yield found
-    found.cluster.shutdown()
-    found.hands.shutdown()
+        with loopback_only(ray), pytest.MonkeyPatch.context() as patch:
+            # Machines are also added from a thread, which may not set handlers.
+            patch.setattr(ray._private.utils, "set_sigterm_handler", lambda _: None)
+            found = Machines()
+            yield found
+            with ignore_leak_warnings():
+                found.cluster.shutdown()
+            found.hands.shutdown()
     shutil.rmtree(home, ignore_errors=True)
-    patch.undo()
 
 
 @pytest.fixture(scope="module")

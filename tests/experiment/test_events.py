@@ -48,9 +48,7 @@ def expected():
 
 
 @pytest.mark.matrix(cover=())
-@pytest.mark.parametrize(
-    "stop", ["peer 4 joins", "training for", "unlearning e", "retr"]
-)
+@pytest.mark.parametrize("stop", ["peer 4 joins", "training for", "request e", "retr"])
 def test_an_interrupted_experiment_applies_every_event_once(stop, expected, tmp_path):
     def tell(line):
         if line.startswith(stop):
