@@ -225,3 +225,25 @@ def test_killed_workers_are_failures_with_their_signal_and_no_more(tmp_path, cle
     assert again.returncode == 0, err
     assert digests(json.loads(out)) == digests(clean[0])
     assert rows(tmp_path / "runs/a") == clean[1]
+
+
+WATCHED_SWEEP = """
+import os, sys
+from dfl_unlearn import run_sweep
+from dfl_unlearn.experiment.sweeps.config_files import load_sweep
+
+def watch(event, arguments):
+    if event == "import" and arguments[0] in ("pandas", "pyarrow.lib", "pyarrow.json"):
+        print("late" if os.path.exists("a/sweep.json") else "early")
+
+sys.addaudithook(watch)
+run_sweep(load_sweep("a.toml"), "a")
+"""
+
+
+@pytest.mark.long
+def test_no_signal_during_the_cases_can_break_the_import_of_table_libraries(tmp_path):
+    small = FILE.replace("300", "2").replace("[0, 1, 2]", "[0]")
+    (tmp_path / "a.toml").write_text(small)
+    out = subprocess.check_output([sys.executable, "-c", WATCHED_SWEEP], cwd=tmp_path)
+    assert set(out.split()) == {b"early"}

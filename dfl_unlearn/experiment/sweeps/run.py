@@ -150,6 +150,7 @@ def run_sweep(
             used = {key: one for case in inputs.values() for key, one in case.items()}
             sent = serialize_inputs(used, objects) if used else {}
     check_folder_matches_plan(root, plan)
+    _import_table_libraries()
     with (
         ExitStack() as opened,
         holding(objects),
@@ -232,6 +233,17 @@ def run_sweep(
                 view = replace(SweepView.open(root), ahead=ahead)
                 view.write_tables()
     return view.table
+
+
+def _import_table_libraries() -> None:
+    """Import what reads the cases' rows, before the first case starts.
+
+    A signal during these imports leaves the libraries unusable, so that an
+    interrupted sweep could not write its tables.
+    """
+    import pandas  # noqa: F401
+    import pyarrow.compute  # noqa: F401
+    import pyarrow.json  # noqa: F401
 
 
 def _open_ray(

@@ -163,7 +163,8 @@ def test_the_last_of_quick_choices_stays_through_a_change_of_theme(browser, file
     with opened(browser, file) as page:
         page.js("Promise.all([2, 5, 3].map(page.choosePeer))")
         page.tab.click(".theme")
-        assert page.tab.inner_text("#reach").startswith("The influence of peer 3 has")
+        reach = page.tab.inner_text("#reach")
+        assert reach.startswith("The influence of peer 3 reached")
         assert drawn(page, "influence-heatmap")[0]["y"][0] == "peer 3, 0 hops"
 
 
