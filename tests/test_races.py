@@ -101,3 +101,11 @@ def test_a_side_that_learned_something_else_gets_no_ratio(peers, capsys, other):
         peers.main(["mlp", "--write"])
     assert "not the same work" in capsys.readouterr().out
     assert peers.PAGE.read_text() == before
+
+
+@pytest.mark.parametrize("folder", ["benchmarks", "examples", "experiments"])
+def test_no_script_hides_a_library_from_the_scripts_beside_it(folder):
+    names = {path.stem for path in (BENCHMARKS.parent / folder).glob("*.py")}
+    assert names
+    # Ray imports requests, among others, and does not start if it gets a script.
+    assert not names & {*sys.stdlib_module_names, "requests", "yaml", "ray", "flwr"}

@@ -5,7 +5,7 @@ Each request is applied to the previous outcome, and the ledger composes each
 requester's releases. Prints the time, and each requester's composed epsilon next to the
 exact value for ten Gaussian releases.
 
-    python benchmarks/requests.py
+    python benchmarks/many_requests.py
 """
 
 import argparse
