@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from file_faults import refusals, survivors
+from file_faults import refusals, survivors, watched
 from networks import blobs
 
 from dfl_unlearn.accounting.certificate import KEPT_STATE
@@ -121,7 +121,8 @@ def test_an_attempt_killed_at_any_file_operation_goes_on_as_if_it_had_not_been(
 ):
     protocol = PROTOCOLS[name]
     clean = copies()
-    expected = asked(clean, protocol, reference=name == "newton-fisher")
+    with watched(lambda *_: None) as operations:
+        expected = asked(clean, protocol, reference=name == "newton-fisher")
     points = charged = 0
     for _, folder in survivors(
         copies,
@@ -141,7 +142,7 @@ def test_an_attempt_killed_at_any_file_operation_goes_on_as_if_it_had_not_been(
             shutil.rmtree(folder / f"outcomes/r0.{name}-2")
         assert_same_attempt(place_of(folder), place_of(clean))
         assert load_run(folder, data=DATA).ledger.entries == ()
-    assert points >= 40 // step
+    assert points >= 40 // step or points == operations()  # fine-tune writes fewer
     assert charged >= 20 // step or not expected.ledger.entries
     LOG.info("kills: %s", points)
 
