@@ -8,7 +8,7 @@ the naive implementation, with a list of modules and a list of torch optimizers.
 The last column is the engine's matrix multiplication throughput as a fraction of that
 of one large product, which is measured after every round.
 
-    python benchmarks/engine.py                 # the table of docs/benchmarks.md
+    python benchmarks/engine.py
     python benchmarks/engine.py --jobs cnn --peers 16 --rounds 3
 """
 
