@@ -268,7 +268,8 @@ def _with_legacy_defaults(table: Mapping[str, Any], where: str) -> dict[str, Any
     if isinstance(topology, dict) and _is_pinned_or_file_graph(topology.get("use")):
         found["topology"] = {**MEANT.get("GraphForm", {}), **topology}
     if isinstance(data, dict):
-        meant = MEANT.get(f"datasets {data.get('use')}", {})
+        use = data.get("use")
+        meant = MEANT.get(f"datasets {use}", {}) if isinstance(use, str) else {}
         found["data"] = {**meant, **data}
     if isinstance(found.get("unlearning"), list):
         found["unlearning"] = [
