@@ -32,6 +32,7 @@ from dfl_unlearn.graph.networks.logistic import (
 from dfl_unlearn.graph.networks.models import Sgc
 from dfl_unlearn.graph.networks.ridge import (
     Ridge,
+    RidgeState,
     last_layer_inputs,
     ridge_sufficient_statistics,
 )
@@ -77,6 +78,19 @@ def test_two_exact_requests_are_one(ridge):
     then = forget(first, GRAPH(nodes=[5, 33]), "graph-editor").after
     once = forget(ridge, GRAPH(nodes=[5, 16, 33]), "graph-editor").after
     torch.testing.assert_close(then.params, once.params, rtol=0, atol=1e-9)
+
+
+def test_a_kept_inverse_gives_what_a_new_solution_gives(ridge):
+    state = RidgeState.of(ridge.personal, 1e-2)
+    rng = np.random.default_rng(0)
+    into = rng.normal(size=(3, 35)), rng.normal(size=(3, 2))
+    none = np.empty((0, 35)), np.empty((0, 2))
+    slow = state.with_rows_replaced(none, into)
+    fast = state.with_inverse().with_rows_replaced(none, into)
+    assert fast.inverse is not None
+    np.testing.assert_allclose(fast.solution(), slow.solution(), atol=1e-9)
+    back = fast.with_rows_replaced(into, none)
+    np.testing.assert_allclose(back.solution(), state.solution(), atol=1e-9)
 
 
 @pytest.mark.matrix(cover=())

@@ -68,12 +68,9 @@ def subtracted_rows():
         leave, classes = task.delta.trained, one_hot_node_labels(old)
         moved = task.affected
         rows = sorted({*leave.tolist(), *moved.tolist()})
-        state = RidgeState.of(task.companions, task.recipe.penalty)
-        out, into = last_layer_inputs(old)[rows], last_layer_inputs(new)[moved]
-        state = replace(
-            state,
-            gram=state.gram - out.T @ out + into.T @ into,
-            cross=state.cross - out.T @ classes[rows] + into.T @ classes[moved],
+        state = RidgeState.of(task.companions, task.recipe.penalty).with_rows_replaced(
+            (last_layer_inputs(old)[rows], classes[rows]),
+            (last_layer_inputs(new)[moved], classes[moved]),
         )
         params = task.recipe.params(new, state.solution())
         return replace(whole, params=params)
