@@ -142,7 +142,10 @@ def test_an_attempt_killed_at_any_file_operation_goes_on_as_if_it_had_not_been(
             shutil.rmtree(folder / f"outcomes/r0.{name}-2")
         assert_same_attempt(place_of(folder), place_of(clean))
         assert load_run(folder, data=DATA).ledger.entries == ()
-    assert points >= 40 // step or points == operations()  # fine-tune writes fewer
+    if name == "fine-tune":  # it stores no certificate
+        assert points == operations() >= 33
+    else:
+        assert points >= 40 // step
     assert charged >= 20 // step or not expected.ledger.entries
     LOG.info("kills: %s", points)
 
