@@ -2,7 +2,7 @@ r"""Fuzzers for every file that the package reads, and for its command line.
 
 From the root of the repository::
 
-    python -m tests.fuzz --n 1000000                 # all targets, some minutes
+    python -m tests.fuzz --n 1000000                 # all targets, one to two hours
     python -m tests.fuzz --target graphml --n 50000 --seed 3
     python -m tests.fuzz --seconds 60 --out failures
     python -m tests.fuzz --target graphml --replay failures/graphml-1f0c.bin
@@ -82,7 +82,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--n", type=int, default=20_000, help="inputs over all targets")
     parser.add_argument("--target", action="append", help="only this one; repeatable")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--seconds", type=float, default=0.0, help="0: no limit")
+    parser.add_argument(
+        "--seconds", type=float, default=0.0, help="without start-up; 0: no limit"
+    )
     parser.add_argument("--out", type=Path, help="folder for failing inputs")
     parser.add_argument("--replay", type=Path, help="try one saved input")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
@@ -95,12 +97,13 @@ def _arguments() -> argparse.Namespace:
 def _conducted(name: str, count: int, seed: int, seconds: float | None) -> list[dict]:
     """Run one target to its end, with a new worker behind every crash."""
     reports: list[dict] = []
-    start, stop_at = 0, time.time() + seconds if seconds else float("inf")
+    start, left = 0, seconds or float("inf")
     with tempfile.TemporaryDirectory(prefix="fuzz-") as place:
         board = Path(place) / "board"
         board.write_bytes(bytes(_BOARD))
         with board.open("r+b") as file, mmap.mmap(file.fileno(), _BOARD) as shared:
-            while start < count and time.time() < stop_at:
+            while start < count and left > 0:
+                began = time.monotonic()
                 result = Path(place) / "result.json"
                 result.unlink(missing_ok=True)
                 task = {
@@ -108,7 +111,7 @@ def _conducted(name: str, count: int, seed: int, seconds: float | None) -> list[
                     "seed": seed,
                     "start": start,
                     "stop": count,
-                    "stop_at": stop_at if seconds else 1e12,
+                    "seconds": left,
                     "board": str(board),
                     "result": str(result),
                     "scratch": tempfile.mkdtemp(dir=place),
@@ -124,6 +127,7 @@ def _conducted(name: str, count: int, seed: int, seconds: float | None) -> list[
                 if index < 0:  # before the first input: nothing to go on behind
                     break
                 start = index + 1
+                left -= time.monotonic() - began
     return reports
 
 
@@ -235,7 +239,7 @@ def _work(task: dict) -> int:
         scratch,
         seed=task["seed"],
         indices=range(task["start"], task["stop"]),
-        stop_at=task["stop_at"],
+        seconds=task["seconds"],
         began=began,
     )
     began(-1, b"")

@@ -315,7 +315,7 @@ def tried_many(
     *,
     seed: int,
     indices: range,
-    stop_at: float = float("inf"),
+    seconds: float = float("inf"),
     began: Callable[[int, bytes], None] = lambda index, data: None,
     memory: bool = True,
 ) -> Report:
@@ -326,8 +326,9 @@ def tried_many(
     start = time.perf_counter()
     with guarded(scratch, memory=memory), warnings.catch_warnings():
         warnings.simplefilter("ignore")
+        stop_at = time.monotonic() + seconds  # start-up does not count
         for index in indices:
-            if time.time() > stop_at:
+            if report.inputs and time.monotonic() > stop_at:
                 break
             data = input_of(bench, target.name, seed, index)
             began(index, data)

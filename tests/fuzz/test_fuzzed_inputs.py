@@ -177,6 +177,20 @@ def test_the_same_number_gives_the_same_input_and_failures_are_counted(tmp_path)
     assert "20 inputs" in report.line()
 
 
+@pytest.mark.parametrize(("seconds", "inputs"), [(-1, 1), (25, 3)])
+def test_start_up_does_not_use_up_the_time_limit(
+    tmp_path, monkeypatch, seconds, inputs
+):
+    read = []  # each read advances the clock by 10 s, so the seeds take 50 s
+    monkeypatch.setattr(harness.time, "monotonic", lambda: 10.0 * len(read))
+    bench = Bench([b"seed"] * 5, lambda rng: b"input", read.append)
+    target = Target("t", 1, lambda place: bench)
+    report = tried_many(
+        target, bench, tmp_path, seed=0, indices=range(9), seconds=seconds, memory=False
+    )
+    assert report.inputs == inputs
+
+
 def test_json_edits_reach_every_kind_of_damage():
     value = {"a": {"b": [1, {"c": "x"}]}, "d": None}
     texts = [
