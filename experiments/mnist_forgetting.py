@@ -11,9 +11,8 @@ batches of 64, cosine learning rate):
 2. Which accuracy does an MLP reach on the 4-regular graph?
 3. One peer unlearns 20 % of its samples with Newton's method. How far is each peer from
    its retrained model and from the exact minimizer on the retain set? How many gradient
-   evaluations does this take, compared with retraining and with full-batch descent to
-   the same gradient norm (same initial parameters, step size 1 / largest curvature at
-   the minimizer)?
+   evaluations does this take, compared with retraining by gossip and with
+   ``fast-retrain``?
 
 Prints one line per result and writes them to ``runs/mnist_forgetting/table.csv``.
 """
@@ -36,13 +35,9 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.models.curvature.objective_and_operators import Objective
-from dfl_unlearn.models.curvature.smoothness import largest_eigenvalue
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
@@ -65,14 +60,11 @@ class Settings:
     l2_forgetting: float = 1e-2
     peer: int = 3
     fraction: float = 0.2
-    descent_limit: int = 50_000
     seeds: tuple[int, ...] = (0, 1, 2)
 
 
 FULL = Settings()
-QUICK = Settings(
-    dataset="digits", peers=8, rounds=100, hidden=16, descent_limit=500, seeds=(0,)
-)
+QUICK = Settings(dataset="digits", peers=8, rounds=100, hidden=16, seeds=(0,))
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -173,11 +165,7 @@ def forgetting(settings: Settings, data: PeerData, seed: int):
     retained = data.without(outcome.request)
     exact = exact_minimizer(run, retained, gradient_norm=1e-8)
     objective = network_objective(run, retained)
-    reached = float(outcome.trace["gradient_norm"][-1])
-    with limited_threads(1):
-        descent = descend(
-            objective, run.state.mean(), exact.theta, reached, settings.descent_limit
-        )
+    fast = unlearn(run, request, "fast-retrain")
     ours = peer_scores(run.model, outcome.state.params, data)
     retrained = peer_scores(run.model, outcome.reference.state.params, data)
     minimum = score(run, exact.theta)
@@ -194,36 +182,14 @@ def forgetting(settings: Settings, data: PeerData, seed: int):
         "worst_below_retrained_points": 100 * float((retrained - ours).max()),
         "farthest_from_exact_points": 100 * float(np.abs(ours - minimum).max()),
         "newton_passes": passes,
-        "descent_passes": float(descent),
-        "share_of_descent": passes / descent,
+        "fast_retrain_passes": fast.cost.gradient_evaluations / objective.rows,
+        "fast_retrain_mean": float(
+            peer_scores(run.model, fast.state.params, data).mean()
+        ),
         "share_of_retraining": outcome.cost.gradient_evaluations
         / outcome.reference.info["sample_gradients"],
         "newton_seconds": outcome.cost.wall_seconds,
     }
-
-
-def descend(
-    objective: Objective,
-    start: torch.Tensor,
-    minimizer: torch.Tensor,
-    target: float,
-    limit: int,
-) -> int:
-    """Return the number of full-batch steps needed to reach a gradient norm.
-
-    The step size is 1 / (1.02 * largest Hessian eigenvalue at the minimizer). Gradient
-    descent would not know this value, so the comparison favours it.
-    """
-    largest = largest_eigenvalue(
-        objective.hessian(minimizer), len(start), rng=RngTree(0)
-    )
-    theta = start.clone()
-    for k in range(1, limit + 1):
-        gradient = objective.gradient(theta)
-        if float(gradient.norm()) <= target:
-            return k
-        theta -= gradient / (1.02 * largest)
-    return limit
 
 
 def score(run: TrainedRun, theta: torch.Tensor) -> float:
