@@ -292,7 +292,10 @@ def guarded(root: Path, *, memory: bool = True):
         resource.setrlimit(resource.RLIMIT_AS, (limit, before[1]))
     try:
         # What is written is read at once: no need to wait for the disk.
-        with mock.patch.object(os, "fsync", return_value=None):
+        with (
+            mock.patch.object(os, "fsync", return_value=None),
+            mock.patch.object(sys, "dont_write_bytecode", True),  # for lazy imports
+        ):
             yield
     finally:
         _watch.root = None

@@ -148,6 +148,14 @@ def test_what_no_input_may_do_is_stopped(tmp_path, what):
     assert not (tmp_path / "outside").exists()
 
 
+def test_a_first_import_is_not_a_forbidden_write(tmp_path, monkeypatch):
+    (tmp_path / "imported_lazily.py").write_text("")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    kind, _, detail = tried(lambda data: __import__("imported_lazily"), tmp_path / "in")
+    assert kind == "value", detail
+
+
 def test_a_misread_value_is_a_failure(tmp_path):
     def misread(data):
         raise Misread("another meaning: 3")
