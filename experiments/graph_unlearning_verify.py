@@ -66,7 +66,7 @@ class Settings:
     fraction: float = 0.05
     epochs: int = 200
     references: int = 5
-    seeds: tuple[int, ...] = (0, 1, 2, 3, 4)
+    seeds: tuple[int, ...] = (100, 101, 102)  # not used to tune the verifier
     workers: int = 0
 
 

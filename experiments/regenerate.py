@@ -65,8 +65,6 @@ def job(name: str, *outputs: str, script: str = "", **more: Any) -> Job:
     return Job(name=name, script=script or f"{name}.py", files=files, **more)
 
 
-PHYSICS = 'graphs=["coauthor-physics"]'
-PHYSICS_GAT = (PHYSICS, 'backbones=["gat"]')
 MNIST = ('data=["mnist"]', 'places=["one model"]')
 MANIF = '"manif-smc, input","manif-centroid","fine-tune","salun","scrub"'
 MANIF_ON_MNIST = (
@@ -113,13 +111,7 @@ JOBS = (
         "graph_unlearning_verify",
         "table.csv",
         "lines=lines.csv",
-        calls=(
-            (),
-            ('graphs=["coauthor-cs"]', "epochs=50"),
-            (PHYSICS, 'backbones=["gcn"]', "epochs=50"),
-            (*PHYSICS_GAT, "epochs=50", "seeds=[0,1,2,3]"),
-            (*PHYSICS_GAT, "epochs=100", "fraction=0.25", f"seeds={list(range(10))}"),
-        ),
+        calls=((), ('graphs=["coauthor-cs"]', 'backbones=["gcn"]', "epochs=50")),
     ),
     job("influence_spread", "table.csv"),
     job("lm_lune", "table.csv", "ring=ring.csv"),
