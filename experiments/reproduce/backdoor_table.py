@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pandas as pd
 
+from dfl_unlearn._core.stats import round_up
+
 PRESET, IN_GRADIENT = "rr-du, published", "rr-du, noise in gradient"
 AT = ", nominal ε = "
 """Separator between a method's name and a non-default epsilon."""
@@ -59,7 +61,7 @@ def summary(table: pd.DataFrame) -> pd.DataFrame:
                 "seconds": part.seconds.mean(),
             }
         )
-    return pd.DataFrame(rows).round(2)
+    return pd.DataFrame(rows)
 
 
 def curves(table: pd.DataFrame) -> pd.DataFrame:
@@ -96,7 +98,7 @@ def markdown(table: pd.DataFrame) -> str:
         for row in part.to_dict("records"):
             claim = row["status"]
             if claim == "certified":
-                claim += f", ε = {row['epsilon']:.4g}"
+                claim += f", ε = {round_up(row['epsilon'], 4):.4g}"
             cells = [
                 f"`{row['method']}`",
                 claim,

@@ -45,6 +45,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
+from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
@@ -173,6 +174,7 @@ def main(arguments: list[str] | None = None) -> None:
     table = pd.DataFrame([row for case in cases for row in found[case]])
     table.to_csv(folder / "table.csv", index=False, float_format="%.6g")
     shown = summary(table)
+    shown = shown.round(2).assign(epsilon=[round_up(x, 4) for x in shown.epsilon])
     shown.to_csv(folder / "summary.csv", index=False, float_format="%.4g")
     for arm, part in shown.groupby("arm", sort=False):
         print(f"\n{arm}, {len(settings.seeds)} seeds, in per cent:")

@@ -230,6 +230,12 @@ def test_the_summary_has_the_worst_peer_and_the_papers_numbers(script):
     assert "| small-cnn | `rr-du, published` | 70.0 / 80.0 | 1.0 / 98.5 |" in page
 
 
+def test_means_are_rounded_once_and_epsilon_is_rounded_up(script):
+    table = backdoor().assign(attack=0.00746, status="certified", epsilon=1473.38)
+    page = script("backdoor_table").markdown(table)
+    assert "| `fine-tune` | certified, ε = 1474 | 0.7 ± 0.0" in page
+
+
 def measured(power):
     shift = np.array([0.001, 0.01, 0.1])
     return pd.DataFrame(
