@@ -57,6 +57,7 @@ def test_absent_files_are_named_with_folders_and_the_variable(nowhere):
         "train-labels-idx1-ubyte",
         "t10k-images-idx3-ubyte",
         "t10k-labels-idx1-ubyte",
+        "gunzip",
         str(nowhere / "mine" / "MNIST" / "raw"),
         str(nowhere / "mine" / "mnist" / "MNIST" / "raw"),
         str(nowhere / "cache" / "dfl_unlearn"),

@@ -214,7 +214,8 @@ def _load_idx_files(
     found = next(whole, None)
     if found is None and not download:
         raise MissingDataError(
-            f"{name}: the files {', '.join(_FILES)} must be together in one of the "
+            f"{name}: the files {', '.join(_FILES)} must be uncompressed (gunzip) and "
+            "together in one of the "
             f"folders {', '.join(_shown(base / raw) for base in bases)}, got none that "
             f"has them all; set DFL_UNLEARN_DATA to the folder above {name}/{raw} or "
             f"{raw}, pass root, or allow the download with download=True"
