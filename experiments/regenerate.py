@@ -32,6 +32,8 @@ from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.engine.available_resources import cores
 
 ROOT = Path(__file__).resolve().parents[1]
+UNSUPPORTED = ("UnsupportedRequestError:", "UnsupportedModelError:")
+"""Errors that are results: the protocol does not apply to the case."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -274,7 +276,8 @@ def call(one: Job, overrides: tuple[str, ...], results: Path, lock: int) -> None
     for plan in output.rglob("sweep.json"):  # a sweep outlasts its failed cases
         from dfl_unlearn.reporting.results.sweep_view import SweepView
 
-        if any(case.status != "done" for case in SweepView.open(plan.parent).cases):
+        left = [c for c in SweepView.open(plan.parent).cases if c.status != "done"]
+        if not all((case.error or "").startswith(UNSUPPORTED) for case in left):
             raise JobError(f"{plan.parent} has incomplete cases; run it again")
     for name, path in one.files.items():
         if not (output / path).is_file():

@@ -131,6 +131,7 @@ def test_a_missing_output_replaces_nothing(regenerate, toy, monkeypatch):
 def test_a_sweep_with_a_failed_case_replaces_nothing(regenerate, toy, monkeypatch):
     class Failed:
         status = "failed"
+        error = "MemoryError: "
 
     class View:
         cases = (Failed,)
@@ -138,6 +139,9 @@ def test_a_sweep_with_a_failed_case_replaces_nothing(regenerate, toy, monkeypatc
     assert PLAN == "sweep.json"
     monkeypatch.setattr(SweepView, "open", lambda folder: View)
     fails(regenerate, toy, "a2 sweep")
+    Failed.error = "UnsupportedRequestError: request: pdudt supports peer"
+    regenerate.main([])  # an unsupported case is a result
+    assert regenerate.state(regenerate.JOBS[0]).startswith("current")
 
 
 def test_a_job_does_not_run_twice_at_once(regenerate, toy):
