@@ -1,15 +1,14 @@
 """Time of fifty consecutive certified requests with 100 peers.
 
 Softmax regression on digits. Five requesters each delete ten samples, one at a time.
-Each request is applied to the previous outcome, and the ledger composes each
-requester's releases. Prints the time, and each requester's composed epsilon next to the
-exact value for ten Gaussian releases.
+Each request is applied to the previous outcome and has its own account in the ledger.
+Prints the time, and the largest epsilon among each requester's requests next to the
+exact value for that Gaussian release. It is not a joint guarantee for all ten samples.
 
     python benchmarks/many_requests.py
 """
 
 import argparse
-import math
 import os
 import time
 
@@ -62,9 +61,9 @@ def main() -> int:
     wrong = 0
     for owner, mus in shifts.items():
         found = run.ledger.epsilon(owner, "peer:7", DELTA)
-        exact = gaussian_epsilon(math.sqrt(sum(mu**2 for mu in mus)), DELTA)
+        exact = gaussian_epsilon(max(mus), DELTA)
         wrong += not exact * (1 - 1e-9) <= found <= exact * (1 + 1e-6)
-        print(f"{owner}: {len(mus)} releases, epsilon {found:.6f}, exact {exact:.6f}")
+        print(f"{owner}: epsilon per request {found:.6f}, exact {exact:.6f}")
     write_table("requests", [{"requests": len(requests), "seconds": seconds}])
     return 1 if wrong else 0
 
