@@ -32,8 +32,6 @@ from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.engine.available_resources import cores
 
 ROOT = Path(__file__).resolve().parents[1]
-UNSUPPORTED = ("UnsupportedRequestError:", "UnsupportedModelError:")
-"""Errors that are results: the protocol does not apply to the case."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,12 +44,14 @@ class Job:
         files: Path below the script's output folder, by committed name.
         calls: The overrides of each call of the full preset. The calls share their
             output folder, and the files are taken after the last.
+        expected_errors: Prefixes of the errors that count as a sweep case's result.
     """
 
     name: str
     script: str
     files: dict[str, str]
     calls: tuple[tuple[str, ...], ...] = ((),)
+    expected_errors: tuple[str, ...] = ()
 
 
 def job(name: str, *outputs: str, script: str = "", **more: Any) -> Job:
@@ -155,6 +155,7 @@ JOBS = (
         "unlearning_benchmark.json",
         "summary=unlearning_benchmark_summary.md",
         "recovery=unlearning_benchmark_recovery.png",
+        expected_errors=("UnsupportedRequestError:", "UnsupportedModelError:"),
     ),
     job("vlm_siu", "table.csv", "answers.png"),
     job(
@@ -277,7 +278,7 @@ def call(one: Job, overrides: tuple[str, ...], results: Path, lock: int) -> None
         from dfl_unlearn.reporting.results.sweep_view import SweepView
 
         left = [c for c in SweepView.open(plan.parent).cases if c.status != "done"]
-        if not all((case.error or "").startswith(UNSUPPORTED) for case in left):
+        if not all((case.error or "").startswith(one.expected_errors) for case in left):
             raise JobError(f"{plan.parent} has incomplete cases; run it again")
     for name, path in one.files.items():
         if not (output / path).is_file():

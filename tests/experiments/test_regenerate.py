@@ -5,6 +5,7 @@ import importlib
 import json
 import subprocess
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -139,8 +140,11 @@ def test_a_sweep_with_a_failed_case_replaces_nothing(regenerate, toy, monkeypatc
     assert PLAN == "sweep.json"
     monkeypatch.setattr(SweepView, "open", lambda folder: View)
     fails(regenerate, toy, "a2 sweep")
+    job = replace(regenerate.JOBS[0], expected_errors=("UnsupportedRequestError:",))
+    monkeypatch.setattr(regenerate, "JOBS", (job,))
+    fails(regenerate, toy, "a2 sweep")
     Failed.error = "UnsupportedRequestError: request: pdudt supports peer"
-    regenerate.main([])  # an unsupported case is a result
+    regenerate.main([])
     assert regenerate.state(regenerate.JOBS[0]).startswith("current")
 
 
