@@ -83,6 +83,40 @@ def defer_signals() -> Iterator[None]:
         _watch.between_rounds = before
 
 
+@contextmanager
+def hold_signals() -> Iterator[None]:
+    """Deliver SIGINT or SIGTERM to its handler only when this context ends.
+
+    Use it around code that an exception must not interrupt. A second signal delivers
+    both at once. Unlike ``defer_signals``, this works with any program's handlers.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
+    held: list[int] = []
+
+    def hold(signum: int, frame: Any) -> None:
+        held.append(signum)
+        if len(held) > 1:
+            deliver()
+
+    def deliver() -> None:
+        for number, handler in handlers.items():
+            if handler is not None:
+                signal.signal(number, handler)
+        while held:
+            signal.raise_signal(held.pop(0))
+
+    try:
+        for number, handler in handlers.items():
+            if handler is not None:  # one installed from C could not be restored
+                signal.signal(number, hold)
+        yield
+    finally:
+        deliver()
+
+
 def exit_with_parent() -> None:
     """Exit this process when its parent exits, for whatever reason."""
     program = multiprocessing.parent_process()

@@ -12,7 +12,11 @@ from networks import blobs
 
 from dfl_unlearn import resume
 from dfl_unlearn._core import graceful_shutdown
-from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
+from dfl_unlearn._core.graceful_shutdown import (
+    StoppedError,
+    hold_signals,
+    raise_on_signals,
+)
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.simulation.simulator import simulate
@@ -136,3 +140,20 @@ def test_another_thread_leaves_signals_alone():
     thread.start()
     thread.join()
     assert found == [before]
+
+
+def test_a_held_signal_is_delivered_at_the_end_and_a_second_one_at_once():
+    received = []
+    before = signal.signal(signal.SIGTERM, lambda signum, _: received.append(signum))
+    try:
+        with hold_signals():
+            signal.raise_signal(signal.SIGTERM)
+            assert received == []
+        assert received == [signal.SIGTERM]
+        with hold_signals():
+            signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
+            assert len(received) == 3
+        assert len(received) == 3
+    finally:
+        signal.signal(signal.SIGTERM, before)

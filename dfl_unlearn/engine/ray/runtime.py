@@ -14,7 +14,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
@@ -23,6 +23,7 @@ from typing import Any
 import psutil
 
 from dfl_unlearn._core.files.temp_folder import make_socket_folder
+from dfl_unlearn._core.graceful_shutdown import hold_signals
 from dfl_unlearn._core.missing_dependency_errors import import_library, require_posix
 from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn.engine.available_resources import available_memory
@@ -144,14 +145,16 @@ def _inherited_address(*, allow_remote: bool) -> str | None:
 
 def _clean_up(home: Path | None) -> None:
     """End the open sessions and remove Ray's files."""
-    while _open:
-        session = _open.pop()
-        session.end()
-    while _printing:
-        module, printer = _printing.pop()
-        module.print_to_stdstream = printer
-    if home is not None:
-        shutil.rmtree(home, ignore_errors=True)
+    with hold_signals():
+        while _open:
+            session = _open.pop()
+            session.end()
+        while _printing:
+            module, printer = _printing.pop()
+            module.print_to_stdstream = printer
+        if home is not None:
+            end_leftover_processes(home)  # of a start that was interrupted regardless
+            shutil.rmtree(home, ignore_errors=True)
 
 
 def _environment_context(
@@ -193,15 +196,15 @@ def _start_session(cpus: int, home: Path, *, allow_remote: bool) -> RaySession:
         return RaySession(ray, cpus=cpus, ours=False, cluster=allow_remote)
     surroundings = nullcontext if allow_remote else partial(loopback_only, ray)
     others = set(psutil.Process().children())
-    with surroundings(), without_dashboard(ray):
-        _launch(ray, cpus, home)
-    started = [p.pid for p in psutil.Process().children() if p not in others]
-    session = RaySession(ray, cpus=cpus, ours=True, started=started)
-    try:
+    with ExitStack() as on_failure:
+        with _uninterrupted_start(ray):
+            with surroundings(), without_dashboard(ray):
+                _launch(ray, cpus, home)
+            started = [p.pid for p in psutil.Process().children() if p not in others]
+            session = RaySession(ray, cpus=cpus, ours=True, started=started)
+            on_failure.callback(session.end)
         _require_loopback_sockets(before, allow_remote=allow_remote)
-    except InsecureRayError:
-        session.end()
-        raise
+        on_failure.pop_all()
     return session
 
 
@@ -216,7 +219,7 @@ def _launch(ray: Any, cpus: int, home: Path) -> None:
     room = available_memory()
     for again in (True, False):
         try:
-            with _preserve_sigterm_handler(), ignore_leak_warnings():
+            with ignore_leak_warnings():
                 ray.init(
                     address="local",
                     num_cpus=cpus,
@@ -266,20 +269,30 @@ def _join_cluster(address: str, cpus: int, *, allow_remote: bool) -> RaySession:
         "code as you",
         address,
     )
-    try:
-        with _preserve_sigterm_handler():
-            ray.init(
-                address=address,
-                runtime_env=user_runtime_env(),
-                log_to_driver=False,
-                configure_logging=False,
+    with ExitStack() as on_failure:
+        with _uninterrupted_start(ray):
+            _connect(ray, address)
+            session = RaySession(
+                ray, cpus=cpus, ours=False, joined=address, cluster=True
             )
+            on_failure.callback(session.end)
+        on_failure.pop_all()
+    return session
+
+
+def _connect(ray: Any, address: str) -> None:
+    try:
+        ray.init(
+            address=address,
+            runtime_env=user_runtime_env(),
+            log_to_driver=False,
+            configure_logging=False,
+        )
     except (ConnectionError, RuntimeError, ray.exceptions.RayError) as error:
         raise ResourceError(
             f"ray_address: no Ray could be joined at {address}: {_first_line(error)}; "
             "run this program on a node of that cluster, or as a Ray job"
         ) from error
-    return RaySession(ray, cpus=cpus, ours=False, joined=address, cluster=True)
 
 
 def _first_line(error: Exception) -> str:
@@ -376,17 +389,24 @@ def _open_channel(grpc: Any, address: str) -> Any:
 
 
 @contextmanager
-def _preserve_sigterm_handler() -> Iterator[None]:
-    """Preserve this program's SIGTERM handler, which Ray would replace."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    kept = signal.getsignal(signal.SIGTERM)
+def _uninterrupted_start(ray: Any) -> Iterator[None]:
+    """Hold signals while Ray starts, and keep it from replacing the SIGTERM handler.
+
+    An exception that a handler raises inside ``ray.init`` can be swallowed, or leave
+    processes running. A program without a handler gets one that exits, like Ray's, so
+    that the session is cleaned up.
+    """
+    in_main_thread = threading.current_thread() is threading.main_thread()
+    if in_main_thread and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(signum))
+    utils = ray._private.utils
+    install = utils.set_sigterm_handler
+    utils.set_sigterm_handler = lambda _: None
     try:
-        yield
+        with hold_signals():
+            yield
     finally:
-        if kept not in (None, signal.SIG_DFL):
-            signal.signal(signal.SIGTERM, kept)
+        utils.set_sigterm_handler = install
 
 
 def check_ray_supports_token_auth(version: str) -> None:

@@ -1,11 +1,16 @@
+import gc
+import signal
 import subprocess
 import sys
+from contextlib import suppress
 from unittest.mock import Mock
 
 import psutil
 import pytest
 
+from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
 from dfl_unlearn.engine.ray import runtime
+from dfl_unlearn.engine.ray.health_and_shutdown import ignore_leak_warnings
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import ResourceError
 
@@ -27,6 +32,72 @@ def test_ray_ends_its_own_processes_and_none_of_the_users():
             assert (earlier.poll(), later.poll()) == (None, None)
             assert rays
             assert rays.isdisjoint(psutil.Process().children(recursive=True))
+
+
+@pytest.fixture
+def after_raylet_start(monkeypatch):
+    """Call a function inside ``ray.init``, and check that nothing of Ray remains."""
+    import_ray, make_folder = runtime._import_ray, runtime.make_socket_folder
+    others, homes = set(psutil.Process().children(recursive=True)), []
+
+    def recorded_folder(*args, **kwargs):
+        homes.append(make_folder(*args, **kwargs))
+        return homes[-1]
+
+    def call(function):
+        def patched_ray():
+            ray = import_ray()
+            start = ray._private.node.Node.start_raylet
+
+            def start_raylet(*args, **kwargs):
+                start(*args, **kwargs)
+                function()
+
+            monkeypatch.setattr(ray._private.node.Node, "start_raylet", start_raylet)
+            return ray
+
+        monkeypatch.setattr(runtime, "_import_ray", patched_ray)
+
+    monkeypatch.setattr(runtime, "make_socket_folder", recorded_folder)
+    yield call
+    assert set(psutil.Process().children(recursive=True)) <= others
+    assert not sys.modules["ray"].is_initialized()
+    assert [home.exists() for home in homes] == [False]
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_while_ray_starts_stops_the_program(signum, after_raylet_start):
+    def send():
+        with suppress(BaseException):  # as in a finalizer or a fork handler
+            signal.raise_signal(signum)
+
+    after_raylet_start(send)
+    with raise_on_signals(), pytest.raises(StoppedError) as stop, ray_session(1):
+        pass
+    assert stop.value.exit_code == 128 + signum
+
+
+@pytest.mark.ray
+def test_an_aborted_start_leaves_no_process(after_raylet_start):
+    def abort():
+        raise KeyboardInterrupt  # as after a second signal
+
+    after_raylet_start(abort)
+    with ignore_leak_warnings():  # Ray drops the handles of the killed processes
+        with pytest.raises(KeyboardInterrupt), ray_session(1):
+            pass
+        gc.collect()
+
+
+@pytest.mark.ray
+def test_a_signal_does_not_interrupt_the_shutdown(after_raylet_start):
+    def end():
+        signal.raise_signal(signal.SIGINT)
+        type(session).end(session)
+
+    with raise_on_signals(), pytest.raises(StoppedError), ray_session(1) as session:
+        session.end = end
 
 
 @pytest.mark.parametrize("allow_remote", [False, True])
