@@ -166,14 +166,17 @@ def ignore_leak_warnings() -> contextlib.AbstractContextManager[Any]:
 def end_leftover_processes(home: Path) -> None:
     """Kill the processes left running by a failed start.
 
-    ``home`` is this Ray's directory, which is on all its processes' command lines.
+    ``home`` is this Ray's directory, which is on its daemons' command lines. Their
+    descendants, such as the raylet's agents, overwrite theirs.
     """
-    left = []
+    left: set[psutil.Process] = set()
     for process in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.Error):
             if any(str(home) in word for word in process.cmdline()):
-                process.kill()
-                left.append(process)
+                left.update([process, *process.children(recursive=True)])
+    for process in left:
+        with contextlib.suppress(psutil.Error):
+            process.kill()
     psutil.wait_procs(left, timeout=3)
 
 

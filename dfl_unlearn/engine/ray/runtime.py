@@ -153,7 +153,7 @@ def _clean_up(home: Path | None) -> None:
             module, printer = _printing.pop()
             module.print_to_stdstream = printer
         if home is not None:
-            end_leftover_processes(home)  # of a start that was interrupted regardless
+            end_leftover_processes(home)  # a second signal can abort the start
             shutil.rmtree(home, ignore_errors=True)
 
 

@@ -7,10 +7,11 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
+from namespace_cluster import wait_until
 
 from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
 from dfl_unlearn.engine.ray import runtime
-from dfl_unlearn.engine.ray.health_and_shutdown import ignore_leak_warnings
+from dfl_unlearn.engine.ray.health_and_shutdown import _is_running, ignore_leak_warnings
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import ResourceError
 
@@ -80,14 +81,25 @@ def test_a_signal_while_ray_starts_stops_the_program(signum, after_raylet_start)
 
 @pytest.mark.ray
 def test_an_aborted_start_leaves_no_process(after_raylet_start):
+    started = []
+
+    def has_renamed_agent():
+        started[:] = psutil.Process().children(recursive=True)
+        with suppress(psutil.NoSuchProcess):
+            return any(p.name() == "ray::RuntimeEnvAgent" for p in started)
+
     def abort():
+        wait_until(has_renamed_agent)
+        started[:] = [p for p in started if p not in others]
         raise KeyboardInterrupt  # as after a second signal
 
+    others = psutil.Process().children(recursive=True)
     after_raylet_start(abort)
     with ignore_leak_warnings():  # Ray drops the handles of the killed processes
         with pytest.raises(KeyboardInterrupt), ray_session(1):
             pass
         gc.collect()
+    assert [p for p in started if _is_running(p)] == []
 
 
 @pytest.mark.ray
