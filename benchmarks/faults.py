@@ -51,7 +51,7 @@ def started(n, plan, rows):
         num_classes=data.num_classes,
     )
     config = SimulationConfig(
-        rounds=10_000, local=LocalSteps(batch_size=32), faults=plan
+        rounds=10_000, local=LocalSteps(batch_size=32), faults=plan, kernel="stacked"
     )
     rng = RngTree(0)
     backend = Inline()

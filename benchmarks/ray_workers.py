@@ -8,8 +8,8 @@ and two workers alternate by round in one process.
 The second table times entire runs, including Ray's startup, on a grid of sizes (best of
 two). It compares ``auto`` with the faster of ``inline`` and ``ray``.
 
-    python benchmarks/ray_workers.py              # the rows of docs/benchmarks.md
-    python benchmarks/ray_workers.py --skip-grid --jobs softmax --rounds 5
+    python benchmarks/ray_workers.py --skip-grid         # the default kernel
+    python benchmarks/ray_workers.py --kernel stacked    # both tables; 20 minutes
 """
 
 import argparse
@@ -28,7 +28,13 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import Backend
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import blas_report, limited_threads
-from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
+from dfl_unlearn.engine.config import (
+    ExecutionConfig,
+    KernelName,
+    LocalSteps,
+    SimulationConfig,
+)
+from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.ray.auto_backend import Auto
 from dfl_unlearn.engine.ray.backend import RayBackend
 from dfl_unlearn.engine.ray.runtime import ray_session
@@ -57,6 +63,7 @@ def started(
     epochs: float,
     network: str = "ring",
     device: str = "cpu",
+    kernel: KernelName = "auto",
 ) -> Backend:
     """Return a backend that is ready for its first round."""
     config = SimulationConfig(
@@ -64,8 +71,10 @@ def started(
         local=LocalSteps(epochs=epochs, batch_size=BATCH, learning_rate=RATE),
         record=RecordPlan(parts=frozenset({"gradient_norms"})),
         device=device,
+        kernel=kernel,
     )
     model, rng = model_of(job), RngTree(0)
+    config = with_auto_kernel_resolved(data, model, config)  # as simulate does
     setup = EngineSetup(
         schedule=load_topology(network, n=data.n),
         data=data,
@@ -84,7 +93,7 @@ def on_ray(workers: int) -> RayBackend:
     )
 
 
-def per_round(jobs: list[str], peers: int, rounds: int) -> None:
+def per_round(jobs: list[str], peers: int, rounds: int, kernel: KernelName) -> None:
     print(
         f"{'job':8} {'network':14} {'peers':>5} {'inline':>10} {'1 worker':>10} "
         f"{'2 workers':>10}"
@@ -93,7 +102,7 @@ def per_round(jobs: list[str], peers: int, rounds: int) -> None:
     with ray_session(3):
         for job, network in product(jobs, NETWORKS):
             sides = [
-                started(b, job, data, 10_000, 1.0, network)
+                started(b, job, data, 10_000, 1.0, network, kernel=kernel)
                 for b in (Inline(), on_ray(1), on_ray(2))
             ]
             for t in range(2):
@@ -118,7 +127,9 @@ def per_round(jobs: list[str], peers: int, rounds: int) -> None:
                 side.close()
 
 
-def whole_run(name: str, data: PeerData, rounds: int, epochs: float) -> float:
+def whole_run(
+    name: str, data: PeerData, rounds: int, epochs: float, kernel: KernelName
+) -> float:
     """Return the seconds of a run, from startup to the gathered state."""
     execution = ExecutionConfig(engine="ray", workers=2)
     backend: Backend = Inline()
@@ -128,7 +139,7 @@ def whole_run(name: str, data: PeerData, rounds: int, epochs: float) -> float:
         backend = Auto(replace(execution, engine="auto"))
     began = time.perf_counter()
     try:
-        started(backend, "softmax", data, rounds, epochs)
+        started(backend, "softmax", data, rounds, epochs, kernel=kernel)
         for t in range(rounds):
             backend.advance(t)
         backend.gather()
@@ -137,14 +148,15 @@ def whole_run(name: str, data: PeerData, rounds: int, epochs: float) -> float:
     return time.perf_counter() - began
 
 
-def grid(sizes: tuple[tuple[int, int, float], ...]) -> None:
+def grid(sizes: tuple[tuple[int, int, float], ...], kernel: KernelName) -> None:
     names = ("inline", "ray", "auto")
     heads = "".join(f"{name:>10}" for name in names)
     print(f"{'peers':>5} {'rounds':>6}{heads}  better/auto")
     for peers, rounds, epochs in sizes:
         data = make_data(peers)
         runs = [
-            [whole_run(name, data, rounds, epochs) for name in names] for _ in range(2)
+            [whole_run(name, data, rounds, epochs, kernel) for name in names]
+            for _ in range(2)
         ]
         inline, ray, auto = (min(taken) for taken in zip(*runs, strict=True))
         ratio = min(inline, ray) / auto
@@ -160,14 +172,15 @@ def main() -> None:
     parser.add_argument("--jobs", default="softmax,mlp")
     parser.add_argument("--peers", type=int, default=1000)
     parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--kernel", default="auto")
     parser.add_argument("--skip-grid", action="store_true")
     args = parser.parse_args()
     if PRESET:
         print(f"OPENBLAS_CORETYPE={PRESET} was set and is ignored here")
     with limited_threads(1):
-        per_round(args.jobs.split(","), args.peers, args.rounds)
+        per_round(args.jobs.split(","), args.peers, args.rounds, args.kernel)
         if not args.skip_grid:
-            grid(GRID)
+            grid(GRID, args.kernel)
         print("BLAS:", blas_report())
 
 
