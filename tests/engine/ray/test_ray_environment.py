@@ -55,6 +55,7 @@ def asked(monkeypatch):
         _private=SimpleNamespace(
             ray_constants=SimpleNamespace(ENABLE_RAY_CLUSTER=True),
             services=SimpleNamespace(start_api_server=None),
+            utils=SimpleNamespace(set_sigterm_handler=None),
         ),
     )
     monkeypatch.setitem(sys.modules, "ray", stand_in)
