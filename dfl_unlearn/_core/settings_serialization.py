@@ -28,7 +28,8 @@ MEANT: Mapping[str, Mapping[str, Any]] = {
     "GraphForm": {"order": "name"},
     "datasets breast-cancer": {"statistics": "train"},
     "datasets breast-cancer-unit": {"statistics": "all"},
-    "datasets table": {"statistics": "none", "legacy": True},
+    "datasets table": {"statistics": "none", "legacy": True, "legacy_cells": True},
+    "partitions lists": {"legacy": True},
     "FineTune": {"learning_rate": "last"},
 }
 """For later fields whose default differs from version 0.1.0: its implied value."""

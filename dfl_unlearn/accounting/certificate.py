@@ -290,14 +290,9 @@ class Certificate:
             head = f"PENDING — {self.reasons[0]}"
         else:
             status = self.status.upper().replace("_", " ")
-            whom = (
-                "observers who see all messages"
-                if self.covers_before
-                else SEES[self.scope]
-            )
             head = (
                 f"{status} — {self.method} (forget request {self.request_id}). "
-                f"The guarantee holds against {whom}."
+                f"The guarantee holds against {self.audience}."
             )
         left = (
             "what the remaining data reveal about the forget set"
@@ -305,6 +300,12 @@ class Certificate:
             else "peers or other observers who kept a model from before the request"
         )
         return head, f"  {self._format_guarantee()}", f"  not covered: {left}"
+
+    @property
+    def audience(self) -> str:
+        """The observers against whom the guarantee holds, in words."""
+        everyone = "observers who see all messages"
+        return everyone if self.covers_before else SEES[self.scope]
 
     @property
     def reference(self) -> str:

@@ -15,6 +15,7 @@ from dfl_unlearn.cli.output import (
     outcome_json,
     print_error,
     print_even_if_quiet,
+    print_forgotten,
     print_info,
     print_paragraph,
     print_results_path,
@@ -127,6 +128,10 @@ def run_and_print(
         exit_if_rejected(refusals)
         return
     _print_results(trained, outcomes, tables)
+    if any(request.ids or request.items for request in experiment.forget):
+        for outcome in {each.request: each for each in outcomes}.values():
+            print_info("")
+            print_forgotten(outcome)
     if finale is not None:
         finale()
     _print_next_steps(trained, outcomes)

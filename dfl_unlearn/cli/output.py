@@ -85,7 +85,11 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
     if common.as_json:
         return
     warn_if_quiet_and_nothing_forgotten(outcome, table)
-    print_paragraph(comparison_lines([outcome], [table]))
+    print_forgotten(outcome)
+    if outcome.request.is_nothing:
+        print_paragraph(["No peer trained on these records: the models are unchanged."])
+    else:
+        print_paragraph(comparison_lines([outcome], [table]))
     for note in outcome.notes:
         print_info(f"  {note}")
     print_info("")
@@ -95,6 +99,21 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
         )
     else:
         print_even_if_quiet(str(outcome.certificate))
+
+
+def print_forgotten(outcome: "Outcome") -> None:
+    """Print what an outcome has forgotten, even with ``--quiet``."""
+    for key, text in forgotten_lines(outcome).items():
+        print_even_if_quiet(f"{key:<9}  {text}")
+
+
+def forgotten_lines(outcome: "Outcome") -> dict[str, str]:
+    """Return what an outcome has forgotten, with the ids or source rows, by heading."""
+    from dfl_unlearn.data.request_description import describe_records, describe_request
+
+    request, data = outcome.request, outcome.run.data
+    what = describe_request(request, outcome.run.topology.labels, data)
+    return {"forgotten": what, **describe_records(request, data)}
 
 
 def warn_if_quiet_and_nothing_forgotten(
@@ -123,6 +142,7 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
     note = outcome_forgetting_note(outcome.label, outcome, table)
     return {
         "request": outcome.request.request_id,
+        "forgotten": list(forgotten_lines(outcome).values()),
         "protocol": outcome.label,
         "certificate": None
         if certificate is None

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
@@ -67,6 +68,11 @@ class TensorBatch:
     def __len__(self) -> int:
         """Return the number of samples R."""
         return self.labels.shape[0]
+
+    def take(self, rows: NDArray[np.int64]) -> "TensorBatch":
+        """Return a copy of the samples at these indices."""
+        index = torch.from_numpy(rows)
+        return TensorBatch(self.inputs[index], self.labels[index])
 
     @property
     def is_regression(self) -> bool:

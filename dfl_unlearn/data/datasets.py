@@ -20,6 +20,7 @@ from dfl_unlearn._core.run_size_limits import LOAD_BYTES, check_limit
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.search_path_and_subsets import random_subset_indices
 from dfl_unlearn.data.labels import Value, encode_labels
+from dfl_unlearn.data.source_records import Index, SourceRecords
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.registry import E, Registry, field_names
@@ -51,11 +52,13 @@ class Dataset:
             assignment to a partition.
         test_owner: Peer of each test sample, or -1 if it has none.
         held_out: Mask of the source's samples that form the test set, if both sets come
-            from one source; otherwise None.
+            from one source; otherwise None. It omits the rows that a table drops.
         peer_names: Names of the peers in the source.
         texts: Whether the inputs are UTF-8 documents, which ``with_features`` encodes.
         oldest: Creation date of the oldest training sample, if known.
         preprocessing: How a table's rows became inputs; None for other sources.
+        records: The samples' positions in the source, and their ids. By default, the
+            training set is the source.
     """
 
     train: TensorBatch
@@ -76,6 +79,7 @@ class Dataset:
     oldest: date | None = None
     held_out: NDArray[np.bool_] | None = None
     preprocessing: TablePreprocessing | None = None
+    records: SourceRecords | None = None
 
     def __post_init__(self) -> None:
         """Check the types, number the classes from 0, and compute the hash."""
@@ -86,6 +90,14 @@ class Dataset:
             self._renumber_classes()
         if not self.sha256:
             object.__setattr__(self, "sha256", _hash_batches(self.train, self.test))
+
+    @property
+    def source_records(self) -> SourceRecords:
+        """``records``, or the default if they are missing or of other samples."""
+        known, sizes = self.records, (len(self.train), len(self.test))
+        if known and (len(known.train_origin), len(known.test_origin)) == sizes:
+            return known
+        return SourceRecords.in_order(f"the training set of {self.name}", *sizes)
 
     @classmethod
     def of(cls, train: Any, test: Any, *, name: str = "own", **options: Any) -> Self:
@@ -150,22 +162,34 @@ class Dataset:
         """
         if rows is None and test_rows is None:
             return self
-        train, owner = _take(self.train, self.owner, rows, "rows", "train")
-        test, test_owner = _take(
-            self.test, self.test_owner, test_rows, "test_rows", "test"
+        train = random_subset_indices(
+            len(self.train), rows, argument="rows", part="train", owner=self.owner
+        )
+        test = random_subset_indices(
+            len(self.test),
+            test_rows,
+            argument="test_rows",
+            part="test",
+            owner=self.test_owner,
         )
         if self.owner is not None and len(train) < (n := len(np.unique(self.owner))):
             raise InvalidArgumentError(
                 f"rows: must be >= {n}, the number of peers in the data, got {rows}; "
                 "every peer needs a sample"
             )
+        table = self.preprocessing
+        if table is not None and table.raw is not None:
+            raw = table.raw[0].take(train), table.raw[1].take(test)
+            table = replace(table, raw=raw)
         return replace(
             self,
-            train=train,
-            test=test,
-            owner=owner,
-            test_owner=test_owner,
+            train=self.train.take(train),
+            test=self.test.take(test),
+            owner=None if self.owner is None else self.owner[train],
+            test_owner=None if self.test_owner is None else self.test_owner[test],
             held_out=None,
+            preprocessing=table,
+            records=self.source_records.taking(train, test),
             sha256="",
         )
 
@@ -473,6 +497,21 @@ def held_out(
     return test
 
 
+def held_out_by_record(
+    strata: NDArray[np.integer], record: Index, name: str, share: float
+) -> NDArray[np.bool_]:
+    """Return a test mask ``(R,)`` that holds out all samples of a record or none.
+
+    ``record`` numbers each sample's record, in order of appearance. A record counts for
+    the stratum of its first sample, unless the strata are too small to hold out any.
+    """
+    first = np.unique(record, return_index=True)[1]
+    test = held_out(strata[first], name, share)
+    if len(first) < len(record) and test.mean() < share / 2:
+        test = held_out(np.zeros_like(first), name, share)
+    return test[record]
+
+
 def _unit_norm_dataset_with_bias(
     name: str,
     inputs: NDArray[np.float64],
@@ -501,22 +540,6 @@ def _select_samples(
         torch.from_numpy(inputs[keep]),
         torch.from_numpy(labels[keep].astype(np.int64)),
     )
-
-
-def _take(
-    batch: TensorBatch,
-    owner: NDArray[np.int64] | None,
-    count: int | None,
-    argument: str,
-    part: str,
-) -> tuple[TensorBatch, NDArray[np.int64] | None]:
-    """Return ``count`` samples of a training or test set, and their owners."""
-    rows = random_subset_indices(
-        len(batch), count, argument=argument, part=part, owner=owner
-    )
-    index = torch.from_numpy(rows)
-    taken = TensorBatch(batch.inputs[index], batch.labels[index])
-    return taken, None if owner is None else owner[rows]
 
 
 def _hash_batches(*parts: TensorBatch) -> str:

@@ -1,32 +1,38 @@
-"""Forget requests for samples, a class, an entire peer or parts of a graph.
+"""Forget requests for records, samples, a class, a peer or parts of a graph.
 
 A request specifies the forget set and the retraining objective. The privacy target
 (epsilon, delta, scope) belongs to the protocol. Samples are identified by their local
 index: sample k of peer i is row ``offsets[i] + k`` of the store, regardless of earlier
-requests.
+requests. Resolving a request replaces ids and labels by indices, so none are stored.
 """
 
 import numbers
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, cast, get_args
+from typing import Any, Literal, TypedDict, Unpack, cast, get_args
 from weakref import WeakKeyDictionary
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import peer_names, validate
+from dfl_unlearn.data.labels import Value
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.record_lookup import (
+    check_text_is_anonymous,
+    class_with_label,
+    describe_held_out,
+    locate_records,
+    validated_ids,
+    validated_label,
+)
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,
     UnsupportedRequestError,
 )
 from dfl_unlearn.rng import RngTree
-
-if TYPE_CHECKING:
-    from dfl_unlearn.data.peer_data import PeerData
-
 
 # The forget set that last passed validation against each dataset. Both are immutable,
 # so ``resolve`` need not check the same pair again.
@@ -37,9 +43,11 @@ GraphKind = Literal["nodes", "node_features", "edges", "subgraph"]
 ForgetKind = Literal[RowKind, GraphKind]
 Normalization = Literal["local_mean", "fixed"]
 Departure = Literal["relay", "leave"]
-Selection = Literal["given", "poisoned", "each_peer"]
+Selection = Literal["given", "poisoned", "each_peer", "records"]
 _MOST = 8
 """Longer lists are abbreviated to this many items and their total count."""
+_RECORDS = ("records",)
+"""``coalesced`` of a resolved request for records that several peers own."""
 
 
 class RequestOptions(TypedDict, total=False):
@@ -64,7 +72,10 @@ class ForgetRequest:
             them up in a topology.
         items: For each owner, the ascending local indices of its samples or graph
             nodes. Empty for ``peer`` and ``edges``, and until ``resolve`` fills it in.
-        class_id: The class to forget, for kind ``class``.
+        class_id: Index of the class to forget, for kind ``class``.
+        label: That class's label instead, until ``resolve`` looks it up.
+        ids: The records to forget, until ``resolve`` looks them up.
+        test_items: The test samples of these records, as indices into ``test_owner``.
         fraction: Fraction of the peer's samples, in (0, 1], for ``samples`` without
             indices.
         seed: Seed for drawing that fraction.
@@ -83,8 +94,8 @@ class ForgetRequest:
             means all.
         departure: For ``peer``: with ``relay`` the peer keeps forwarding other peers'
             models; with ``leave`` it is removed from the topology with its edges.
-        selection: ``given``, or the constructor (``poisoned``, ``each_peer``) of a
-            request whose owners are yet to be looked up in the data.
+        selection: ``given``, or the constructor (``records``, ``poisoned``,
+            ``each_peer``) of a request whose owners are yet to be looked up.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest
@@ -107,6 +118,9 @@ class ForgetRequest:
     feature_dims: tuple[int, ...] | None = None
     departure: Departure = "relay"
     selection: Selection = "given"
+    label: Value | None = None
+    ids: tuple[str, ...] = ()
+    test_items: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         """Validate everything that does not depend on the data."""
@@ -122,6 +136,18 @@ class ForgetRequest:
         for name in self.coalesced:
             validate.identifier(coalesced=name)
         validate.integer(seed=self.seed, at_least=0)
+        validate.of_type(tuple, ids=self.ids, test_items=self.test_items)
+        for item in self.test_items:
+            validate.integer(test_items=item, at_least=0)
+        if self.selection == "records":
+            object.__setattr__(self, "ids", validated_ids(self.ids))
+        elif self.ids:
+            raise InvalidArgumentError(
+                f"ids: must be left out for selection {self.selection!r}, got "
+                f"{len(self.ids)}; use ForgetRequest.records"
+            )
+        if self.label is not None:
+            object.__setattr__(self, "label", validated_label(self.label))
         if self.request_id:
             validate.identifier(request_id=self.request_id)
         if self.fraction is not None:
@@ -147,10 +173,13 @@ class ForgetRequest:
 
     def _check_fields_match_kind(self) -> None:
         """Check that the fields are consistent with the kind."""
-        if (self.kind == "class") != (self.class_id is not None):
+        if (self.kind == "class") != (self.class_id is not None) + (
+            self.label is not None
+        ):
             raise InvalidArgumentError(
                 "class_id: must be given for kind 'class' and for no other, got "
-                f"{self.class_id} with kind {self.kind!r}; use ForgetRequest.class_"
+                f"{self.class_id} and the label {validate.safe_repr(self.label)} with "
+                f"kind {self.kind!r}; give ForgetRequest.class_ an index or a label"
             )
         if self.leaves and self.kind != "peer":
             raise InvalidArgumentError(
@@ -160,7 +189,7 @@ class ForgetRequest:
         if self.class_id is not None:
             validate.integer(class_id=self.class_id, at_least=0)
         if self.selection != "given":
-            kind = "samples" if self.selection == "poisoned" else "peer"
+            kind = "peer" if self.selection == "each_peer" else "samples"
             if self.kind != kind or self.peers or self.items or self.fraction:
                 raise InvalidArgumentError(
                     f"selection: must come with kind {kind!r} and no owners or "
@@ -231,6 +260,35 @@ class ForgetRequest:
         _check_indices(self.peers[0], self.feature_dims)
 
     @classmethod
+    def records(
+        cls, ids: Iterable[int | str] | int | str, **options: Unpack[RequestOptions]
+    ) -> "ForgetRequest":
+        """Create one request to forget records, whichever peers own them.
+
+        A record is every row with its id, including those in the test set, which
+        ``TrainedRun.erase`` removes. If no peer trained on any of the rows, ``unlearn``
+        says so and leaves the models unchanged.
+
+        Args:
+            ids: Values of the data's id column (see ``PeerData.from_table``), compared
+                as text. Without such a column they are positions in the source, as in
+                ``PeerData.origin``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+
+        Returns:
+            The request; ``resolve`` looks the records up, and rejects an unknown one.
+
+        Example:
+            >>> from dfl_unlearn import ForgetRequest, PeerData
+            >>> data = PeerData.load("digits", peers=4)
+            >>> request = ForgetRequest.records([17, 4, 900])
+            >>> sorted(data.origin[request.mask(data)].tolist())
+            [4, 17, 900]
+        """
+        named = validated_ids(ids)
+        return cls(kind="samples", selection="records", ids=named, **options)
+
+    @classmethod
     def samples(
         cls,
         peer: int | str,
@@ -243,7 +301,8 @@ class ForgetRequest:
 
         Args:
             peer: The owner, by index or vertex name.
-            indices: Local sample indices. Give either this or ``fraction``.
+            indices: Indices among the peer's training samples, which are not the rows
+                of a table (see ``records``). Give either this or ``fraction``.
             fraction: Fraction of the peer's samples, drawn when the request is
                 resolved. The count is rounded, and is at least 1.
             seed: Seed for drawing that fraction.
@@ -367,24 +426,40 @@ class ForgetRequest:
     @classmethod
     def class_(
         cls,
-        class_id: int,
+        class_id: int | str | None = None,
         peers: Sequence[int | str] | None = None,
+        *,
+        label: Value | None = None,
         **options: Unpack[RequestOptions],
     ) -> "ForgetRequest":
         """Create a request to forget all samples of a class.
 
         Args:
-            class_id: Label of the class.
+            class_id: Index of the class, from 0; a warning says if its label differs.
+                A string is taken as ``label``.
             peers: The owners, by index or name; None means every peer that holds the
                 class.
+            label: The class as it appears in the user's labels, instead of its index.
             **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
 
         Returns:
             The request.
+
+        Example:
+            >>> ForgetRequest.class_("dog")
+            ForgetRequest.class_(label='dog')
         """
+        if isinstance(class_id, str) and label is None:
+            class_id, label = None, class_id
         validate.of_type((list, tuple, range), peers=() if peers is None else peers)
         owners = _sorted_owners(*(peers or ()))
-        return cls(kind="class", peers=owners, class_id=class_id, **options)
+        return cls(
+            kind="class",
+            peers=owners,
+            class_id=cast(int, class_id),
+            label=label,
+            **options,
+        )
 
     @classmethod
     def graph(
@@ -455,7 +530,7 @@ class ForgetRequest:
 
     @property
     def is_nothing(self) -> bool:
-        """Whether this is the empty request."""
+        """Whether there is no training sample to forget; ``test_items`` may be."""
         return (self.kind, self.selection) == ("samples", "given") and not (
             self.peers or self.items or self.fraction is not None
         )
@@ -465,6 +540,11 @@ class ForgetRequest:
         """Whether this is a request of ``whole_peers`` with several owners."""
         several = self.kind == "samples" and len(self.peers) > 1
         return several and self.coalesced == _whole_peer_ids(len(self.peers))
+
+    @property
+    def is_records(self) -> bool:
+        """Whether this is a resolved request of ``records`` with several owners."""
+        return self.coalesced == _RECORDS
 
     @property
     def leaves(self) -> bool:
@@ -485,7 +565,8 @@ class ForgetRequest:
     def is_resolved(self) -> bool:
         """Whether owners and indices are known; ``resolve`` also validates them."""
         known = self.kind in ("peer", "edges") or bool(self.items) or self.is_nothing
-        return known and not self.names and self.selection == "given"
+        named = bool(self.names) or self.label is not None
+        return known and not named and self.selection == "given"
 
     @property
     def requester(self) -> int:
@@ -501,7 +582,7 @@ class ForgetRequest:
                 + (
                     "an empty request; specify what to forget"
                     if self.is_nothing
-                    else f"{describe_request(self, ())}; call resolve(data)"
+                    else f"{self!r}; call resolve(data)"
                 )
             )
         return self.peers[0]
@@ -555,7 +636,46 @@ class ForgetRequest:
             owners[number] = peer
         return replace(self, peers=tuple(sorted(owners)))
 
-    def resolve(self, data: "PeerData") -> "ForgetRequest":
+    def looked_up(self, data: PeerData) -> "ForgetRequest":
+        """Replace ids by sample indices, and a label by its class index.
+
+        Args:
+            data: The peers' data, with earlier requests already applied.
+
+        Returns:
+            The request without ids and label. It ``is_nothing`` if all its records are
+            held out.
+
+        Raises:
+            InvalidForgetSetError: If an id or the label is not in the data.
+        """
+        if self.label is not None:
+            return replace(
+                self, class_id=class_with_label(data, self.label), label=None
+            )
+        if self.selection != "records":
+            return self
+        if data.ids is not None:
+            check_text_is_anonymous(
+                self.ids, reason=self.reason, request_id=self.request_id
+            )
+        hit, tests = locate_records(data, self.ids)
+        owners = tuple(np.unique(data.owner[hit]).tolist())
+        request = replace(
+            self,
+            selection="given",
+            ids=(),
+            peers=owners,
+            items=_local_indices(data, hit, owners),
+            test_items=tuple(tests.tolist()),
+            coalesced=_RECORDS if len(owners) > 1 else (),
+        )
+        emptied = len(owners) == 1 and hit.sum() == data.retained[owners[0]]
+        if emptied and self.normalization == "local_mean":
+            return replace(request, kind="peer", items=())
+        return request
+
+    def resolve(self, data: PeerData) -> "ForgetRequest":
         """Fill in owners and sample indices, and validate them against the data.
 
         Args:
@@ -568,6 +688,14 @@ class ForgetRequest:
             InvalidForgetSetError: If the forget set is empty or includes unknown or
                 already forgotten samples, or the retain set would be empty.
         """
+        if self.ids or self.label is not None:
+            return self.looked_up(data).resolve(data)
+        if self.is_nothing and self.test_items:
+            raise InvalidForgetSetError(
+                "request: must name a training sample here, got only held-out records: "
+                f"{describe_held_out(self.test_items, data)}; commit this request on "
+                "its own, with unlearn or 'dfl-unlearn unlearn RUN'"
+            )
         if self.is_nothing:
             raise InvalidForgetSetError(
                 "request: must name something to forget, got nothing; an empty list "
@@ -584,7 +712,7 @@ class ForgetRequest:
         """The fields on which the validation of a resolved request depends."""
         return self.kind, self.peers, self.items, self.normalization, self.coalesced
 
-    def _resolve_uncached(self, data: "PeerData") -> "ForgetRequest":
+    def _resolve_uncached(self, data: PeerData) -> "ForgetRequest":
         """Do the work of ``resolve``, without its cache."""
         kind = self.row_kind
         self._reject_named_owners()
@@ -620,7 +748,7 @@ class ForgetRequest:
             )
         return resolved
 
-    def mask(self, data: "PeerData") -> NDArray[np.bool_]:
+    def mask(self, data: PeerData) -> NDArray[np.bool_]:
         """Return the forget set as a mask over the store.
 
         Args:
@@ -629,7 +757,8 @@ class ForgetRequest:
         Returns:
             Bool, shape ``(R,)``. Samples removed by an earlier request are False.
         """
-        request = self if self.is_resolved else self.resolve(data)
+        request = self.looked_up(data)
+        request = request if request.is_resolved else request.resolve(data)
         chosen = np.zeros(len(data.store), dtype=np.bool_)
         if request.row_kind == "peer":
             chosen[data.rows(request.requester)] = True
@@ -638,7 +767,7 @@ class ForgetRequest:
             chosen[data.rows(peer).start + np.asarray(rows)] = True
         return chosen & data.keep
 
-    def size(self, data: "PeerData") -> int:
+    def size(self, data: PeerData) -> int:
         """Return the number m of samples to forget; see ``mask``."""
         return int(self.mask(data).sum())
 
@@ -665,7 +794,7 @@ class ForgetRequest:
                 "request.numbered(run.topology.labels) first"
             )
 
-    def _select_forget_set(self, data: "PeerData") -> "ForgetRequest":
+    def _select_forget_set(self, data: PeerData) -> "ForgetRequest":
         """Return the request with its owners and samples looked up or drawn."""
         if self.selection == "each_peer":
             raise InvalidForgetSetError(
@@ -704,8 +833,11 @@ class ForgetRequest:
                 if data.num_classes
                 else "left out for a regression, which has no classes"
             )
+            remedy = "choose another"
+            if data.classes is not None:
+                remedy += f", or give its label: class_(label={self.class_id})"
             raise InvalidForgetSetError(
-                f"class_id: must be {classes}, got {self.class_id}; choose another"
+                f"class_id: must be {classes}, got {self.class_id}; {remedy}"
             )
         hit = (data.store.labels.numpy() == self.class_id) & data.keep
         holders = np.unique(data.owner[hit])
@@ -723,7 +855,7 @@ class ForgetRequest:
             )
         return replace(self, peers=owners, items=_local_indices(data, hit, owners))
 
-    def _select_poisoned(self, data: "PeerData") -> "ForgetRequest":
+    def _select_poisoned(self, data: PeerData) -> "ForgetRequest":
         """Return the request for the retained samples that carry a trigger."""
         planted = () if data.backdoor is None else data.backdoor.poisoned
         hit = np.isin(data.origin, planted) & data.keep
@@ -749,7 +881,7 @@ def _whole_peer_ids(count: int) -> tuple[str, ...]:
 
 
 def _local_indices(
-    data: "PeerData", chosen: NDArray[np.bool_], owners: Iterable[int]
+    data: PeerData, chosen: NDArray[np.bool_], owners: Iterable[int]
 ) -> tuple[tuple[int, ...], ...]:
     """Return each owner's local indices of the samples in a mask over the store."""
     return tuple(tuple(np.flatnonzero(chosen[data.rows(i)]).tolist()) for i in owners)
@@ -847,7 +979,7 @@ def _check_indices(peer: int, rows: object) -> None:
         )
 
 
-def _check_index_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
+def _check_index_range(data: PeerData, peer: int, rows: tuple[int, ...]) -> None:
     """Reject indices that are out of range for a peer."""
     size = int(data.sizes[peer])
     for row in (rows[0], rows[-1]):
@@ -858,7 +990,7 @@ def _check_index_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> No
             )
 
 
-def _check_still_retained(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
+def _check_still_retained(data: PeerData, peer: int, rows: tuple[int, ...]) -> None:
     """Reject indices that are out of range or already forgotten."""
     _check_index_range(data, peer, rows)
     kept = data.keep[data.rows(peer)][np.asarray(rows)]
@@ -870,32 +1002,6 @@ def _check_still_retained(data: "PeerData", peer: int, rows: tuple[int, ...]) ->
         )
 
 
-def describe_request(request: ForgetRequest, labels: Sequence[str]) -> str:
-    """Describe a forget set briefly, e.g. ``all data of peer 3 (bob)``."""
-    if request.is_nothing:
-        return "nothing"
-    if request.selection == "poisoned":
-        return "the poisoned samples"
-    owners = "each peer in turn" if request.kind == "peer" else "all peers"
-    if len(request.peers) == 1:
-        owners = peer_names.format_peer(labels, request.peers[0])
-    elif request.peers:
-        owners = f"{len(request.peers)} peers"
-    if request.is_whole_peers:
-        return f"all data of peers {_abbreviate_list(request.peers)[1:-1]}"
-    if request.kind == "peer":
-        leaving = request.leaves and request.selection == "given"
-        return f"all data of {'departing ' if leaving else ''}{owners}"
-    if request.kind == "class":
-        return f"class {request.class_id} of {owners}"
-    if request.about_graph:
-        return f"{request.kind.replace('_', ' ')} of {owners}"
-    if not request.items:
-        return f"{request.fraction:g} of the samples of {owners}"
-    size = request.group_size
-    return f"{size:,} sample{'' if size == 1 else 's'} of {owners}"
-
-
 def _format_request_call(request: ForgetRequest) -> str:
     """Format a request as its constructor call, abbreviating long lists."""
     owners = [validate.safe_repr(peer) for peer in request.peers]
@@ -903,17 +1009,24 @@ def _format_request_call(request: ForgetRequest) -> str:
     given: list[str]
     if request.is_nothing:
         name, given = "nothing", []
+    elif request.selection == "records":
+        name, given = (
+            "records",
+            [_abbreviate_list(map(validate.safe_repr, request.ids))],
+        )
     elif request.selection != "given":
         name, given = request.selection, []
     elif request.is_whole_peers:
         name, given = "whole_peers", [_abbreviate_list(owners)]
     elif request.coalesced:
-        name = "coalesced"
+        name = "records" if request.is_records else "coalesced"
         given = [f"{request.group_size} samples", f"peers={_abbreviate_list(owners)}"]
     elif request.kind == "peer":
         name, given = "whole_peer", [owner]
     elif request.kind == "class":
         name, given = "class_", [str(request.class_id)]
+        if request.class_id is None:
+            given = [f"label={validate.safe_repr(request.label)}"]
         given += [f"peers={_abbreviate_list(owners)}"] if owners else []
     elif request.about_graph:
         name, given = "graph", [owner, *_format_graph_arguments(request)]

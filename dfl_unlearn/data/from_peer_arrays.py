@@ -2,14 +2,14 @@
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
@@ -27,6 +27,7 @@ from dfl_unlearn.data.formats.tensor_conversion import (
 )
 from dfl_unlearn.data.labels import Value, encode_labels
 from dfl_unlearn.data.partition import warn_of_empty_peers
+from dfl_unlearn.data.source_records import ELSEWHERE, Index, SourceRecords
 from dfl_unlearn.errors import DataError
 
 _LOG = logging.getLogger(__name__)
@@ -47,6 +48,7 @@ class AssembledData:
     peer_names: tuple[str, ...] | None
     test_owner: NDArray[np.int64] | None
     condition: Assumption | None
+    records: SourceRecords
 
 
 def assemble_peer_data(
@@ -124,6 +126,7 @@ def assemble_peer_data(
         TensorBatch(part.inputs, labels)
         for part, labels in zip(parts[count:], numbers[count:], strict=True)
     ]
+    records = _source_records(parts[:count], parts[count:][: len(common) or None])
     del parts[count:]
     store = concat_parts(parts, numbers[:count])
     test_owner = None
@@ -133,7 +136,7 @@ def assemble_peer_data(
     return AssembledData(
         store=store,
         offsets=np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64),
-        origin=np.arange(len(store), dtype=np.int64),
+        origin=records.train_origin,
         test=tested[0],
         own_tests=tuple(tested[1:]) if own else None,
         num_classes=known.count,
@@ -142,7 +145,45 @@ def assemble_peer_data(
         peer_names=names,
         test_owner=test_owner,
         condition=condition,
+        records=records,
     )
+
+
+def _source_records(
+    peers: Sequence[RawSamples], tests: Sequence[RawSamples]
+) -> SourceRecords:
+    """Locate samples in the dataset of which all peers hold subsets, if there is one.
+
+    Otherwise, the source is the peers' samples in the order given.
+    """
+    held = [part for part in peers if len(part)]
+    sizes = sum(map(len, held)), sum(map(len, tests))
+    whole = held[0].dataset
+    selected = any(part.origin is not None for part in held)
+    if not selected or any(part.dataset is not whole for part in held):
+        given = SourceRecords.in_order("the peers' samples in the order given", *sizes)
+        hidden = any(_wraps_a_selection(part.dataset) for part in held)
+        return replace(given, ambiguous=len(held) > 1 and (selected or hidden))
+
+    def origin(part: RawSamples) -> Index:
+        if part.dataset is not whole:
+            return np.full(len(part), ELSEWHERE)
+        return np.arange(len(part)) if part.origin is None else part.origin
+
+    return SourceRecords(
+        name=f"the {type(whole).__name__} behind the subsets",
+        rows=len(whole),
+        train_origin=np.concatenate(list(map(origin, held))),
+        test_origin=np.concatenate(list(map(origin, tests))),
+    )
+
+
+def _wraps_a_selection(dataset: Any) -> bool:
+    """Return whether a dataset may take its items from another by hidden indices."""
+    if isinstance(dataset, ConcatDataset):
+        return any(map(_wraps_a_selection, dataset.datasets))
+    inner = getattr(dataset, "dataset", None), getattr(dataset, "_indices", None)
+    return any(each is not None for each in inner)
 
 
 def _read_parts(

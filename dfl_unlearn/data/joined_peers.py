@@ -1,25 +1,81 @@
 """The data of a network that peers join; their samples follow all earlier ones."""
 
-from dataclasses import replace
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 import torch
 
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.class_names import labels_in_classes
 from dfl_unlearn.data.formats.tensor_conversion import (
     is_dataframe_or_series,
     samples_to_tensors,
 )
-from dfl_unlearn.data.labels import encode_labels
+from dfl_unlearn.data.labels import encode_labels, is_erased
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.source_records import Index, Texts, by_position, id_text
 from dfl_unlearn.errors import DataError
 
 DESCRIBED = "described_peers"
 """Key in a recipe that describes only this many peers, since others have joined."""
 FIRST = "first_peers"
 """Key in a recipe that partitions among more peers and keeps this number of them."""
+
+
+@dataclass(frozen=True, eq=False)
+class Identities:
+    """The records of a new peer's samples.
+
+    Attributes:
+        origin: Their positions, if they come from the source of the other peers.
+        ids: Their ids, if that source has an id column.
+    """
+
+    origin: Index | None = None
+    ids: Texts | None = None
+
+    @classmethod
+    def of(cls, data: PeerData, peer: int) -> "Identities":
+        """Return those of a peer's stored samples."""
+        rows, ids = data.rows(peer), data.ids
+        shared = (data.origin[rows] < data.source_records.rows).all()
+        return cls(
+            data.origin[rows] if shared else None, None if ids is None else ids[rows]
+        )
+
+
+def joining_ids(
+    data: PeerData, samples: Any, ids: Iterable[Any] | None, count: int
+) -> Texts | None:
+    """Return the ids of ``count`` new samples: those given, or their table's column.
+
+    Raises:
+        DataError: Unless there is one per sample exactly if the data have ids.
+    """
+    column = data.source_records.id_column
+    if column is None:
+        if ids is not None:
+            raise DataError(
+                "ids: must be None for data without an id column, got some; leave them "
+                "out, and find the new samples' positions in run.data.origin"
+            )
+        return None
+    table = samples[0] if isinstance(samples, tuple | list) and samples else None
+    if ids is None and table is not None and is_dataframe_or_series(table):
+        ids = next(
+            (table[x] for x in getattr(table, "columns", ()) if str(x) == column), None
+        )
+    texts = [] if ids is None or isinstance(ids, str) else list(map(id_text, ids))
+    if len(texts) != count or None in texts:
+        raise DataError(
+            f"ids: must be {count} texts or integers, one per sample, since the run "
+            f"names records by {validate.safe_repr(column)}, got "
+            f"{sum(map(bool, texts))}; keep that column in the table, or pass ids=[...]"
+        )
+    return np.array(texts, object)
 
 
 def encode_samples(data: PeerData, samples: Any) -> TensorBatch:
@@ -57,6 +113,13 @@ def encode_samples(data: PeerData, samples: Any) -> TensorBatch:
             record=lambda _, row: f"samples, sample {row}",
             trained=1,
         )
+        erased = [k for k, label in enumerate(data.classes or ()) if is_erased(label)]
+        if np.isin(labels.numpy(), erased).any():
+            raise DataError(
+                f"samples: labels must be among {validate.safe_repr(data.classes)}, "
+                "got another; for an erased class, pass model inputs and class indices "
+                "as TensorBatch(inputs, labels)"
+            )
         inputs = raw.inputs
         if table is not None and labels.is_floating_point():
             labels = table.standardized(labels, table.labels)
@@ -83,9 +146,23 @@ def encode_samples(data: PeerData, samples: Any) -> TensorBatch:
     return TensorBatch(inputs, labels)
 
 
-def with_peer_samples(data: PeerData, samples: TensorBatch, name: str) -> PeerData:
-    """Return the data with one more peer, whose local test set is the shared one."""
-    count, recipe = len(samples), data.recipe
+def with_peer_samples(
+    data: PeerData, samples: TensorBatch, name: str, known: Identities | None = None
+) -> PeerData:
+    """Return the data with one more peer, whose local test set is the shared one.
+
+    Samples that are not from the data's source get the positions after its end.
+    """
+    count, recipe, records = len(samples), data.recipe, data.source_records
+    known = known or Identities()
+    origin, taken = known.origin, np.r_[data.origin, records.test_origin]
+    if origin is None or np.isin(origin, taken).any():  # the source has been edited
+        origin = max(records.rows, data.origin.max() + 1) + np.arange(count)
+    if records.ids is not None:
+        ids = by_position(np.full(count, "", object), origin, len(records.ids))
+        ids[: len(records.ids)] = records.ids
+        ids[origin] = "" if known.ids is None else known.ids
+        records = replace(records, ids=ids)
 
     def longer(mask: Any) -> Any:
         return None if mask is None else np.pad(mask, (0, count))
@@ -97,9 +174,8 @@ def with_peer_samples(data: PeerData, samples: TensorBatch, name: str) -> PeerDa
             torch.cat([data.store.labels, samples.labels]),
         ),
         offsets=np.append(data.offsets, len(data.store) + count),
-        origin=np.append(
-            data.origin, data.origin.max(initial=-1) + 1 + np.arange(count)
-        ),
+        origin=np.append(data.origin, origin),
+        records=records,
         dropped=longer(data.dropped),
         vacated=longer(data.vacated),
         own_tests=data.own_tests and (*data.own_tests, data.test),

@@ -40,6 +40,7 @@ Labels = Tensor | NDArray[np.object_]
 _MOST = 100_000  # maximum number of inferred classes
 _FEW = 20  # with more classes, integer labels need many samples per class
 _RANGE = 2**20  # labels below this are counted without sorting
+_ERASED = re.compile(r"\(erased class [0-9]+\)")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,6 +105,24 @@ def encode_labels(
         return _to_regression_targets(numbers), LabelEncoding(count=0, found=unsaid)
     numbers = _to_integer_labels(numbers, record)
     return _encode_integer_labels(numbers, num_classes, stated, record, trained)
+
+
+def erased_label(index: int) -> str:
+    """Return what stands for a label that ``erase`` has removed from a run.
+
+    Among stated classes, it receives every label that the others do not match.
+    """
+    return f"(erased class {index})"
+
+
+def is_erased(label: object) -> bool:
+    """Return whether a label is the result of ``erased_label``."""
+    return isinstance(label, str) and bool(_ERASED.fullmatch(label))
+
+
+def are_names(classes: Sequence[Any]) -> bool:
+    """Return whether the labels of the classes are strings rather than integers."""
+    return any(isinstance(label, str) and not is_erased(label) for label in classes)
 
 
 def infer_classes(present: NDArray[np.int64]) -> tuple[Value, ...] | None:
@@ -204,7 +223,7 @@ def _validate_classes(
     """Validate the classes that the user stated."""
     validate.of_type((list, tuple, range, np.ndarray), classes=classes)
     values = tuple(_to_python_label(value) for value in classes)
-    kinds = {type(value) for value in values}
+    kinds = {type(value) for value in values if not is_erased(value)}
     if len(kinds) > 1 or not kinds <= {int, str}:
         raise InvalidArgumentError(
             "classes: must be all integers or all strings, got "
@@ -278,7 +297,7 @@ def _encode_integer_labels(
     trained: int,
 ) -> tuple[list[Tensor], LabelEncoding]:
     """Encode integer labels as classes."""
-    if stated is not None and isinstance(stated[0], int):
+    if stated is not None and not are_names(stated):
         if stated == tuple(range(len(stated))):
             return parts, LabelEncoding(count=len(stated))
         return _map_to_classes(parts, stated, record), LabelEncoding(
@@ -395,14 +414,15 @@ def _map_to_classes(
 ) -> list[Tensor]:
     """Map each label to the index of its class."""
     codes = {value: code for code, value in enumerate(values)}
+    other = next((code for value, code in codes.items() if is_erased(value)), -1)
     mapped = []
     for at, part in enumerate(parts):
         array = np.asarray(part)
-        if isinstance(values[0], str) and array.dtype != np.object_:
+        if are_names(values) and array.dtype != np.object_:
             array = array.astype(str)
         found, where = np.unique(array, return_inverse=True)
         numbers = np.array(
-            [codes.get(_to_python_label(v), -1) for v in found], dtype=np.int64
+            [codes.get(_to_python_label(v), other) for v in found], dtype=np.int64
         )
         out = numbers[where] if len(found) else np.zeros(0, np.int64)
         if (out < 0).any():

@@ -1,6 +1,7 @@
 """Merging of forget requests, so that one correction and one release cover them all."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -48,8 +49,13 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
             "out or choose others"
         )
     chosen = np.zeros(len(data.store), dtype=np.bool_)
-    for one in requests:
-        chosen |= one.resolve(data).mask(data)
+    looked_up = [one.looked_up(data) for one in requests]
+    tests = tuple(sorted({item for one in looked_up for item in one.test_items}))
+    for one in looked_up:
+        if not (one.is_nothing and one.test_items):
+            chosen |= one.resolve(data).mask(data)
+    if not chosen.any():
+        return replace(looked_up[0], test_items=tests, request_id="")
     owners = tuple(np.unique(data.owner[chosen]).tolist())
     return ForgetRequest(
         kind="samples",
@@ -61,4 +67,5 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
         adaptive=any(one.adaptive for one in requests),
         reason="; ".join(dict.fromkeys(one.reason for one in requests if one.reason)),
         coalesced=tuple(names),
+        test_items=tests,
     ).resolve(data)

@@ -1,14 +1,16 @@
 """IID and non-IID partitions of a dataset among peers.
 
 A partition is a function ``(labels, n, rng, *, ...)`` that returns the ascending sample
-indices of each peer. No sample is assigned to two peers, and a peer without any relays.
-Several labels per sample are passed as one, the rank of their combination.
+indices of each peer; only ``lists`` keeps another order. No sample is assigned to two
+peers, and a peer without any relays. Several labels per sample are passed as one, the
+rank of their combination.
 """
 
 import heapq
 import logging
 import numbers
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,8 +18,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import PEERS, check_limit
+from dfl_unlearn._core.files.strict_json import from_json
+from dfl_unlearn._core.files.text_file import read_utf8
+from dfl_unlearn._core.run_size_limits import LOAD_BYTES, PEERS, check_limit
 from dfl_unlearn.data.batch import label_groups
+from dfl_unlearn.data.labels import natural_sort_key
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.rng import RngTree
@@ -35,7 +40,7 @@ _GIVEN = ("labels", "n", "rng")
 def split(
     name: str, labels: Tensor, n: int, rng: RngTree, options: Mapping[str, Any]
 ) -> Parts:
-    """Return each peer's ascending sample indices under a registered partition.
+    """Return each peer's sample indices under a registered partition.
 
     Raises:
         DataError: If there are more peers than samples, or an index is invalid or
@@ -228,7 +233,12 @@ def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Pa
 
 @partitions.register("lists")
 def lists(
-    labels: Tensor, n: int, rng: RngTree, *, lists: Sequence[Sequence[int]]
+    labels: Tensor,
+    n: int,
+    rng: RngTree,
+    *,
+    lists: Sequence[Sequence[int]] | Mapping[str, Sequence[int]] | Path,
+    legacy: bool = False,
 ) -> Parts:
     """Explicit partition: list each peer's samples; any others are unused.
 
@@ -236,33 +246,89 @@ def lists(
         labels: Label of every sample, shape ``(R,)``.
         n: Number of peers.
         rng: Not used.
-        lists: The sample indices of each peer, in any order.
+        lists: The sample indices of each peer, as lists, arrays, tensors or sets. They
+            come in a list, a matrix, a dict by peer, or a JSON file with a list or an
+            object. The keys of a dict are sorted naturally, and name the peers.
+        legacy: Whether to sort the indices, and to count them in the training set
+            instead of the source, as stored runs of version 0.2.0 and earlier need.
 
     Returns:
-        The ascending sample indices of each peer.
+        The sample indices of each peer, in the order given; a set is sorted.
 
     Raises:
         DataError: If an entry is not a valid sample index.
     """
-    validate.of_type((list, tuple), lists=lists)
-    for peer, rows in enumerate(lists):
-        if not isinstance(rows, list | tuple | range | np.ndarray):
-            raise DataError(
-                f"lists[{peer}]: must be a list of sample indices, got "
-                f"{validate.safe_repr(rows)}; give one list per peer"
-            )
-        for row in rows:
-            if not _is_integer(row):
-                raise DataError(
-                    f"lists[{peer}]: must hold sample indices, got "
-                    f"{validate.safe_repr(row)}; count the samples from 0"
-                )
-            if not 0 <= int(row) < len(labels):
+    validate.of_type(bool, legacy=legacy)
+    plain = _plain_lists(lists)
+    parts = list(plain.values() if isinstance(plain, dict) else plain)
+    for peer, rows in enumerate(parts):
+        for row in (min(rows, default=0), max(rows, default=0)):
+            if not 0 <= row < len(labels):
                 raise DataError(
                     f"lists[{peer}]: indices must be in 0..{len(labels) - 1}, got "
-                    f"{validate.safe_repr(int(row))}; the dataset has {len(labels)}"
+                    f"{validate.safe_repr(row)}; the dataset has {len(labels)}"
                 )
-    return _sort_parts(lists)
+    if legacy:
+        return _sort_parts(parts)
+    return tuple(np.asarray(rows, dtype=np.int64) for rows in parts)
+
+
+def normalized_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a partition's options, with those of ``lists`` as JSON values."""
+    if name != "lists" or "lists" not in options:
+        return dict(options)
+    return {**options, "lists": _plain_lists(options["lists"])}
+
+
+def _plain_lists(given: Any) -> list[list[int]] | dict[str, list[int]]:
+    """Return the indices of each peer, by name unless the keys are 0 .. N-1."""
+    if isinstance(given, str | Path):
+        given = _read_lists(Path(given).expanduser())
+    given = given.tolist() if hasattr(given, "tolist") else given
+    validate.of_type((list, tuple, Mapping), lists=given)
+    if not isinstance(given, Mapping):
+        return [_plain_indices(peer, rows) for peer, rows in enumerate(given)]
+    named = {str(key): _plain_indices(key, rows) for key, rows in given.items()}
+    if len(named) < len(given):
+        raise DataError(
+            f"lists: must have each peer once, got {validate.safe_repr(list(given))}; "
+            "use only integers or only strings as keys"
+        )
+    names = sorted(named, key=natural_sort_key)
+    if names == list(map(str, range(len(names)))):
+        return [named[name] for name in names]
+    return {name: named[name] for name in names}
+
+
+def _read_lists(file: Path) -> Any:
+    where = validate.strip_control_chars(str(file))
+    text = read_utf8(file, where, max_bytes=LOAD_BYTES.most // 8, remedy="(use a dict)")
+    try:
+        return from_json(text.decode())
+    except (ValueError, RecursionError) as error:
+        raise DataError(
+            f"lists: {where} must be a JSON file, got {validate.safe_repr(str(error))}"
+            '; write it as {"0": [4, 2], "1": [0, 7]}'
+        ) from error
+
+
+def _plain_indices(peer: object, rows: Any) -> list[int]:
+    """Return a peer's indices as integers; NumPy often leaves them as floats."""
+    place = f"lists[{validate.safe_repr(peer)}]"
+    rows = rows.tolist() if hasattr(rows, "tolist") else rows
+    if not isinstance(rows, list | tuple | range | Set):
+        raise DataError(
+            f"{place}: must be a list of sample indices, got "
+            f"{validate.safe_repr(rows)}; give one list per peer"
+        )
+    indices = [row.tolist() if hasattr(row, "tolist") else row for row in rows]
+    for row in indices:
+        if not (_is_integer(row) or (isinstance(row, float) and row.is_integer())):
+            raise DataError(
+                f"{place}: must hold sample indices, got {validate.safe_repr(row)}; "
+                "count the samples from 0"
+            )
+    return sorted(map(int, indices)) if isinstance(rows, Set) else [*map(int, indices)]
 
 
 def _is_integer(value: object) -> bool:
@@ -302,7 +368,7 @@ def _check_partition(name: str, parts: Sequence[NDArray[np.int64]], rows: int) -
         )
     owner = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
     unsorted = owner[1:][(np.diff(used) < 0) & (np.diff(owner) == 0)]
-    if len(unsorted):
+    if len(unsorted) and name != "lists":
         raise DataError(
             f"{name}: indices must be ascending, got others for peer {unsorted[0]}; "
             "sort them"

@@ -1,10 +1,11 @@
 """The data of all peers in one flat store, with an offset per peer and no padding.
 
-Samples are sorted by peer and then by their position in the source, and their indices
-never change. Forgetting only marks samples as dropped, so a request by one peer changes
-neither the batches nor the indices of another. A peer without samples relays models.
+Samples are ordered by peer, and their indices never change. Forgetting only marks
+samples as dropped, so a request by one peer changes neither the batches nor the indices
+of another. A peer without samples relays models.
 """
 
+import json
 import math
 import unicodedata
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -30,6 +31,7 @@ from dfl_unlearn.data.formats.tensor_conversion import Rows
 from dfl_unlearn.data.from_peer_arrays import assemble_peer_data
 from dfl_unlearn.data.labels import (
     Value,
+    are_names,
     decides_regression,
     infer_classes,
     inferred_task_assumption,
@@ -40,7 +42,12 @@ from dfl_unlearn.data.norm_bounds import (
     max_squared_norm,
     squared_norm_bound,
 )
-from dfl_unlearn.data.peer_splits import samples_by_peer, split_test_set_by_peer
+from dfl_unlearn.data.partition import normalized_options
+from dfl_unlearn.data.peer_splits import (
+    partition_dataset,
+    split_test_set_by_peer,
+)
+from dfl_unlearn.data.source_records import ELSEWHERE, SourceRecords, Texts
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import (
     DataError,
@@ -55,6 +62,8 @@ if TYPE_CHECKING:
 
 __all__ = ["PeerData", "TensorBatch"]
 
+NOBODY, REMOVED = -1, -2  # entries of ``test_owner``
+
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class PeerData:
@@ -64,7 +73,8 @@ class PeerData:
         store: All training samples, ordered by peer.
         offsets: Peer i holds the samples ``offsets[i] .. offsets[i + 1] - 1``; int64,
             shape ``(N + 1,)``.
-        origin: Index of each sample in its source, int64, shape ``(R,)``.
+        origin: Position of each sample in the user's source, int64, shape ``(R,)``: its
+            row in the table or file, counted from 0, or its index in the dataset.
         test: The test set, which no peer trains on.
         num_classes: Number of classes; 0 means regression. Several labels per sample
             (``label_columns``) are binary classes or regression targets.
@@ -106,6 +116,9 @@ class PeerData:
         held_out: As in ``Dataset``.
         preprocessing: The statistics of a table's columns; its method ``transform``
             converts new rows to inputs. None for other sources.
+        records: The source that ``origin`` refers to; see also ``ids``.
+        test_dropped: Mask of the test samples of forgotten records, in the order of
+            ``test_owner``, or None. They stay in the test set until the run is erased.
 
     Example:
         >>> import torch
@@ -143,6 +156,8 @@ class PeerData:
     test_owner: NDArray[np.int64] | None = None
     held_out: NDArray[np.bool_] | None = None
     preprocessing: TablePreprocessing | None = None
+    records: SourceRecords | None = None
+    test_dropped: NDArray[np.bool_] | None = None
 
     def __post_init__(self) -> None:
         """Validate the layout of the store and every sample."""
@@ -195,7 +210,7 @@ class PeerData:
         """
         validate.integer(peers=peers, at_least=1)
         validate.integer(seed=seed, at_least=0)
-        recipe = None
+        recipe, options = None, normalized_options(partition, options)
         if isinstance(dataset, str):
             recipe = {
                 "dataset": dataset,
@@ -226,13 +241,14 @@ class PeerData:
         recipe: Mapping[str, Any] | None,
     ) -> "PeerData":
         """Partition a loaded dataset among peers; see ``load``."""
-        parts = samples_by_peer(dataset, peers, partition, seed, options)
-        origin = np.concatenate(parts)
-        index = torch.from_numpy(origin)
+        parts, names, records = partition_dataset(
+            dataset, peers, partition, seed, options
+        )
+        index = np.concatenate(parts)
         return cls(
-            store=TensorBatch(dataset.train.inputs[index], dataset.train.labels[index]),
+            store=dataset.train.take(index),
             offsets=_offsets_from_sizes([len(part) for part in parts]),
-            origin=origin,
+            origin=records.train_origin[index],
             test=dataset.test,
             num_classes=dataset.num_classes,
             name=dataset.name,
@@ -243,12 +259,13 @@ class PeerData:
             labels_counted=dataset.labels_counted,
             classes=dataset.classes,
             own_tests=split_test_set_by_peer(dataset, peers),
-            peer_names=dataset.peer_names,
+            peer_names=names,
             texts=dataset.texts,
             oldest=dataset.oldest,
             test_owner=dataset.test_owner,
             held_out=dataset.held_out,
             preprocessing=dataset.preprocessing,
+            records=records,
         )
 
     @classmethod
@@ -296,7 +313,8 @@ class PeerData:
                 samples; see ``standardization_assumption`` in ``data.datasets``.
 
         Returns:
-            The peers' data; ``origin`` numbers the samples in the order given.
+            The peers' data. If all peers hold subsets of one dataset, ``origin`` has
+            the indices into it; otherwise it numbers the samples in the order given.
         """
         if dtype is not None:
             validate.one_of((torch.float32, torch.float64), dtype=dtype)
@@ -349,6 +367,7 @@ class PeerData:
         label: str | int | Sequence[str | int],
         *,
         peer: str | int | None = None,
+        id: str | int | None = None,
         peers: int | None = None,
         partition: str = "iid",
         seed: int = 0,
@@ -366,7 +385,10 @@ class PeerData:
                 regression targets. A list of columns gives several targets per row.
             peer: Column with the owner of each row. Peers are numbered in the order of
                 their names, which are stored in ``peer_names``.
-            peers: Number of peers to partition among, if there is no such column.
+            id: Column that names each row's record, for ``ForgetRequest.records``. It
+                is read as text and is no feature. Rows at any peers may share an id,
+                and are then held out together or not at all.
+            peers: Number of peers to partition among, if there is no peer column.
             partition: The registered partition to use in that case.
             seed: Seed of the partition.
             test: A second table, which no peer trains on; None holds out a test set.
@@ -398,11 +420,11 @@ class PeerData:
                 "sample's owner, or the number of peers to partition them among"
             )
         dataset, fields = load_table_dataset(
-            table, label, peer=peer, test=test, **options
+            table, label, peer=peer, id=id, test=test, **options
         )
         count = len(dataset.peer_names or ()) if peers is None else peers
         validate.integer(peers=count, at_least=1)
-        split = dict(partition_options or {})
+        split = normalized_options(partition, partition_options or {})
         recipe = None
         if fields is not None:
             recipe = {
@@ -538,12 +560,16 @@ class PeerData:
         """
         if not self.labels_counted:
             return ()
-        forgotten = self.store.labels[torch.from_numpy(gone)]
+        withdrawn = torch.from_numpy(self.forgotten_tests)
+        forgotten = torch.cat(
+            [self.store.labels[torch.from_numpy(gone)], self.test.labels[withdrawn]]
+        )
         left = [
             self.store.labels[torch.from_numpy(self.keep & ~gone)],
-            self.test.labels,
+            self.test.labels[~withdrawn],
         ]
-        left += [batch.labels for batch in self.own_tests or ()]
+        if (self.test_owners < 0).all():  # otherwise they are parts of the test set
+            left += [batch.labels for batch in self.own_tests or ()]
         if not self.num_classes:
             decides = decides_regression(forgotten, torch.cat(left))
             return (inferred_task_assumption(violated=True),) if decides else ()
@@ -558,7 +584,8 @@ class PeerData:
                 source="proven",
                 state="violated",
                 note="one class occurs only in the forget set, so the size of the "
-                "model reveals it; give num_classes with the data",
+                "model reveals it; list all possible labels as classes=[...] with the "
+                "data, or give num_classes if the labels are class indices",
             ),
         )
 
@@ -583,7 +610,7 @@ class PeerData:
             InvalidArgumentError: If there is no such class.
         """
         known: Sequence[Value] = self.classes or range(self.num_classes)
-        if isinstance(label, int) and isinstance(next(iter(known), 0), str):
+        if isinstance(label, int) and are_names(known):
             known = range(self.num_classes)
         if isinstance(label, bool) or label not in known:
             raise InvalidArgumentError(
@@ -592,6 +619,61 @@ class PeerData:
                 "labels"
             )
         return known.index(label)
+
+    def vanished_classes(self, gone: NDArray[np.bool_]) -> NDArray[np.int64]:
+        """Return the classes of which this and earlier requests leave no sample.
+
+        Args:
+            gone: Mask of the forget set, shape ``(R,)``.
+
+        Returns:
+            Class indices, ascending. Forgotten labels may have been erased, so after an
+            earlier request these include any class that no peer ever held.
+        """
+        if not self.num_classes or self.label_columns:
+            return np.zeros(0, np.int64)
+        labels = self.store.labels.numpy()
+        held = labels[gone] if self.keep.all() else np.arange(self.num_classes)
+        return np.setdiff1d(held, labels[self.keep & ~gone])
+
+    @cached_property
+    def test_owners(self) -> NDArray[np.int64]:
+        """``test_owner``, or -1 for all if it is missing or of another test set."""
+        owner = self.test_owner
+        if owner is None or (owner != REMOVED).sum() != len(self.test):
+            return np.full(len(self.test), NOBODY)
+        return owner
+
+    @cached_property
+    def forgotten_tests(self) -> NDArray[np.bool_]:
+        """Mask of the samples in ``test`` that belong to forgotten records."""
+        marks, owner = self.test_dropped, self.test_owners
+        if marks is None or len(marks) != len(owner):
+            return np.zeros(len(self.test), np.bool_)
+        return np.asarray(marks[owner != REMOVED])
+
+    @cached_property
+    def source_records(self) -> SourceRecords:
+        """``records``, as far as they describe these samples."""
+        known, tests = self.records, len(self.test_owners)
+        rows = int(self.origin.max()) + 1
+        if known is None:
+            return SourceRecords.in_order(f"the source of {self.name}", rows, tests)
+        if len(known.test_origin) == tests:
+            return known
+        elsewhere = np.full(tests, ELSEWHERE)
+        return replace(known, test_origin=elsewhere, test_ids=None, test_checksums=None)
+
+    @property
+    def ids(self) -> Texts | None:
+        """The id of each sample's record, shape ``(R,)``; None without an id column."""
+        known = None if self.records is None else self.records.ids
+        return None if known is None else known[self.origin]
+
+    @property
+    def test_set_may_be_private(self) -> bool:
+        """Whether test samples may belong to a peer or a named record."""
+        return any(x is not None for x in (self.own_tests, self.peer_names, self.ids))
 
     @cached_property
     def sizes(self) -> NDArray[np.int64]:
@@ -673,7 +755,18 @@ class PeerData:
         vacated = self.vacated
         if request.normalization == "fixed":
             vacated = mask if vacated is None else mask | vacated
-        return self._replace_unchecked(dropped=mask | ~self.keep, vacated=vacated)
+        return self.with_tests_forgotten(request.test_items)._replace_unchecked(
+            dropped=mask | ~self.keep, vacated=vacated
+        )
+
+    def with_tests_forgotten(self, items: Sequence[int]) -> "PeerData":
+        """Return the data with more test samples marked in ``test_dropped``."""
+        if not len(items):
+            return self
+        marks = np.isin(np.arange(len(self.test_owners)), items)
+        if self.test_dropped is not None:
+            marks |= self.test_dropped
+        return self._replace_unchecked(test_dropped=marks)
 
     def with_forgotten_replaced(self) -> "PeerData":
         """Return the data with a retained sample in place of every forgotten one.
@@ -725,11 +818,13 @@ class PeerData:
             offsets=_offsets_from_sizes([len(self.store)]),
             own_tests=own,
             peer_names=None,
-            test_owner=None,
+            test_owner=None
+            if self.test_owner is None or (self.test_owner != REMOVED).all()
+            else np.minimum(self.test_owner, NOBODY),
         )
 
     def fingerprint(self) -> str:
-        """Return a SHA-256 of all samples, the forgotten masks and the extractor."""
+        """Return a SHA-256 of the samples, their ids and masks, and the extractor."""
         digest = sha256(b"dfl-unlearn/peer-data/1")
         arrays = [
             self.store.inputs.numpy(),
@@ -748,6 +843,8 @@ class PeerData:
         if self.extractor is not None:  # its assumption is part of the identity
             known = self.extractor
             digest.update(f"|{known.value}|{known.source}|{known.state}".encode())
+        if (ids := self.ids) is not None:
+            digest.update(json.dumps(ids[self.keep].tolist()).encode())
         return digest.hexdigest()
 
     def check_peer(self, peer: int) -> None:
@@ -796,7 +893,6 @@ def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
     if order == sorted(order):
         return data
     rows = np.concatenate([np.arange(*data.offsets[peer : peer + 2]) for peer in order])
-    index = torch.from_numpy(rows)
     own, recipe, owner = data.own_tests, data.recipe, data.test_owner
     if owner is not None:
         present = (owner >= 0) & (owner < data.n)  # others may join later
@@ -805,16 +901,33 @@ def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
         recipe = None
     return replace(
         data,
-        store=TensorBatch(data.store.inputs[index], data.store.labels[index]),
+        **_per_sample_fields(data, rows),
         offsets=np.concatenate([[0], np.cumsum(data.sizes[order])]).astype(np.int64),
-        origin=data.origin[rows],
-        dropped=None if data.dropped is None else data.dropped[rows],
-        vacated=None if data.vacated is None else data.vacated[rows],
         own_tests=None if own is None else tuple(own[peer] for peer in order),
         test_owner=owner,
         peer_names=tuple((data.peer_names or ())[peer] for peer in order),
         recipe=None if recipe is None else {**recipe, "order": list(names)},
     )
+
+
+def with_sorted_lists(data: PeerData) -> PeerData:
+    """Return data of the partition ``lists`` in the order of its option ``legacy``."""
+    return replace(
+        data,
+        **_per_sample_fields(data, np.lexsort((data.origin, data.owner))),
+        records=replace(data.source_records, listed=False),
+        recipe=data.recipe and {**data.recipe, "legacy": True},
+    )
+
+
+def _per_sample_fields(data: PeerData, rows: NDArray[np.int64]) -> dict[str, Any]:
+    """Return the fields with one entry per sample, in another order."""
+    return {
+        "store": data.store.take(rows),
+        "origin": data.origin[rows],
+        "dropped": None if data.dropped is None else data.dropped[rows],
+        "vacated": None if data.vacated is None else data.vacated[rows],
+    }
 
 
 def count_matching_peer_names(data: PeerData, names: Sequence[str]) -> int:

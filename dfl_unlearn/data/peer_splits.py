@@ -1,6 +1,8 @@
 """Assignment of a dataset's training and test samples to peers."""
 
+import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -10,9 +12,36 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset
-from dfl_unlearn.data.partition import partitions, split
+from dfl_unlearn.data.partition import Parts, partitions, split, warn_of_empty_peers
+from dfl_unlearn.data.source_records import SourceRecords, find
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.rng import RngTree
+
+_LOG = logging.getLogger(__name__)
+
+
+def partition_dataset(
+    dataset: Dataset, peers: int, partition: str, seed: int, options: Mapping[str, Any]
+) -> tuple[Parts, tuple[str, ...] | None, SourceRecords]:
+    """Return each peer's indices into the training set, the names and the records."""
+    records, names = dataset.source_records, dataset.peer_names
+    if partition != "lists" or options.get("legacy") or dataset.owner is not None:
+        return samples_by_peer(dataset, peers, partition, seed, options), names, records
+    if isinstance(options.get("lists"), Mapping):
+        names = tuple(options["lists"])
+    records = replace(records, listed=True)
+    if records.sampled or records.rows == len(dataset.train):
+        return samples_by_peer(dataset, peers, partition, seed, options), names, records
+    listed = split(partition, torch.zeros(records.rows), peers, RngTree(seed), options)
+    index = find(np.concatenate(listed), records.train_origin)
+    if absent := int((index < 0).sum()):
+        _LOG.warning(
+            "lists: %d listed rows are held out or dropped, so later entries move up; "
+            "name samples with ForgetRequest.records, or give a separate test set",
+            absent,
+        )
+    parts = np.split(index, np.cumsum([len(rows) for rows in listed])[:-1])
+    return tuple(rows[rows >= 0] for rows in parts), names, records
 
 
 def samples_by_peer(
@@ -33,7 +62,7 @@ def samples_by_peer(
             f"peers, got {validate.safe_repr(partition)}; omit the peer column to "
             "partition them"
         )
-    held = int(dataset.owner.max()) + 1
+    held = max(int(dataset.owner.max()) + 1, len(dataset.peer_names or ()))
     if held != peers:
         names = validate.safe_repr(dataset.peer_names)
         raise DataError(
@@ -41,8 +70,9 @@ def samples_by_peer(
             f"the data names {names}: use a topology of {held} peers"
         )
     order = np.argsort(dataset.owner, kind="stable")
-    cuts = np.cumsum(np.bincount(dataset.owner, minlength=held))[:-1]
-    return tuple(np.split(order.astype(np.int64), cuts))
+    sizes = np.bincount(dataset.owner, minlength=held)
+    warn_of_empty_peers(sizes.tolist(), dataset.peer_names)
+    return tuple(np.split(order.astype(np.int64), np.cumsum(sizes)[:-1]))
 
 
 def split_test_set_by_peer(
@@ -58,6 +88,4 @@ def split_test_set_by_peer(
     enough = all if dataset.preprocessing is None else any
     if not enough(map(len, rows)):
         return None
-    test = dataset.test
-    index = [torch.from_numpy(each) for each in rows]
-    return tuple(TensorBatch(test.inputs[k], test.labels[k]) for k in index)
+    return tuple(map(dataset.test.take, rows))

@@ -4,17 +4,24 @@ from dataclasses import replace
 from itertools import compress
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.source_records import find
 from dfl_unlearn.data.table_preprocessing import (
     LEAST_ROWS,
     TablePreprocessing,
     column_statistics,
     target_offsets,
+)
+
+_CENTRED = Assumption(
+    name="centring of the features",
+    value="the mean of samples that may include forgotten test samples",
+    source="assumed",
+    note="assumed public; give with_features centre=False",
 )
 
 
@@ -49,9 +56,10 @@ def restandardized(data: PeerData, wanted: TablePreprocessing) -> PeerData:
         return data
     test = wanted.applied(data.test.inputs.clone(), test)
     own = data.own_tests and tuple(
-        _take(test, np.flatnonzero(data.test_owner == peer)) for peer in range(data.n)
+        test.take(np.flatnonzero(data.test_owner == peer)) for peer in range(data.n)
     )
-    store = wanted.applied(data.store.inputs.clone(), _take(train, data.origin))
+    rows = find(data.origin, data.source_records.train_origin)
+    store = wanted.applied(data.store.inputs.clone(), train.take(rows))
     return replace(data, store=store, test=test, own_tests=own, preprocessing=wanted)
 
 
@@ -60,11 +68,21 @@ def preprocessing_assumptions(
 ) -> tuple[Assumption, ...]:
     """Return what a guarantee for the forget set ``gone`` assumes about the statistics.
 
-    A test sample counts as forgotten if its peer has no training sample left, or if it
-    repeats a forgotten sample from another table. The samples after ``initial_rows``
-    are those of peers that joined, and may come from any table. The guarantee is
-    conditional if forgotten test samples may have changed the statistics.
+    A test sample counts as forgotten if a request named its record, if its peer has no
+    training sample left, or if it repeats a forgotten sample from another table. The
+    samples after ``initial_rows`` are those of peers that joined, and may come from any
+    table. The guarantee is conditional if forgotten test samples may have changed the
+    statistics, or the centring of features.
     """
+    centred = data.transform is not None and data.transform.mean is not None
+    withdrawn = data.test_dropped is not None and bool(data.test_dropped.any())
+    centring = (_CENTRED,) if centred and withdrawn else ()
+    return (*_statistics_assumptions(data, gone, initial_rows), *centring)
+
+
+def _statistics_assumptions(
+    data: PeerData, gone: NDArray[np.bool_], initial_rows: int
+) -> tuple[Assumption, ...]:
     known = data.preprocessing
     if known is None or known.source not in ("test", "train"):
         return ()
@@ -100,14 +118,14 @@ def _forgotten_tests(
     rows = np.flatnonzero(gone)
     later = rows >= initial_rows
     if data.held_out is None or later.any():
-        keys = _sample_keys(_take(data.store, rows))
+        keys = _sample_keys(data.store.take(rows))
         copies, anywhere = set[tuple[bytes, int]](), set(compress(keys, later.tolist()))
         if data.held_out is None:
             copies = {*zip(keys, data.owner[gone].tolist(), strict=True)}
             copies |= {(key, -1) for key in keys}
         tests = zip(_sample_keys(data.test), owner.tolist(), strict=True)
         lost |= np.array([x in copies or x[0] in anywhere for x in tests], np.bool_)
-    return lost, bool((listed == -2).any())
+    return lost | data.forgotten_tests, bool((listed == -2).any())
 
 
 def _stays_unscaled(
@@ -116,7 +134,7 @@ def _stays_unscaled(
     """Return whether nothing is scaled, and these test samples would scale nothing."""
     if known.statistics or data.extractor is not None:
         return False
-    test, numeric = _take(data.test, np.flatnonzero(rows)), known.numeric
+    test, numeric = data.test.take(np.flatnonzero(rows)), known.numeric
     return len(test) < LEAST_ROWS or not (
         column_statistics(test.inputs[:, list(numeric.values())], list(numeric))
         or target_offsets(test.labels, known.labels, inferred=data.labels_counted)
@@ -126,8 +144,3 @@ def _stays_unscaled(
 def _sample_keys(batch: TensorBatch) -> list[bytes]:
     pairs = zip(batch.inputs.numpy(), batch.labels.numpy(), strict=True)
     return [x.tobytes() + y.tobytes() for x, y in pairs]
-
-
-def _take(batch: TensorBatch, rows: NDArray[np.int64]) -> TensorBatch:
-    index = torch.from_numpy(rows)
-    return TensorBatch(batch.inputs[index], batch.labels[index])

@@ -1,8 +1,8 @@
 """Recovery of the peers' data from a source that has lost its forgotten samples.
 
 Deleting samples shifts the others, which changes the partition and a held-out test set.
-A ``SourceLayout`` therefore records where each sample was in its source. It holds
-positions only, and nothing about the contents of any sample.
+A ``SourceLayout`` therefore records where each sample was, and a checksum by which each
+retained one is found again. It holds nothing about the contents of a forgotten sample.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -18,37 +18,70 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.data.labels import Value
-from dfl_unlearn.data.peer_data import PeerData, count_by_peer
+from dfl_unlearn.data.peer_data import REMOVED, PeerData, count_by_peer
+from dfl_unlearn.data.sample_checksums import batch_checksums
+from dfl_unlearn.data.source_records import (
+    ELSEWHERE,
+    Index,
+    SourceRecords,
+    by_position,
+    find,
+)
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 
-Index = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
-_NOBODY, _REMOVED = -1, -2  # entries of ``test_owner``
+_EDITED = "rows are counted as they were before forgotten ones left the source"
 
 
 def without_departed_tests(data: PeerData) -> PeerData:
-    """Return the data without the test samples of peers that have no sample left."""
+    """Return the data without the test samples of forgotten records and peers."""
     gone = np.flatnonzero((data.retained == 0) & (data.sizes > 0))
-    owner, own = _test_owners(data), data.own_tests
-    leaving = np.isin(owner, gone)
+    owner, own = data.test_owners, data.own_tests
+    present = owner[owner != REMOVED]
+    leaving = np.isin(present, gone) | data.forgotten_tests
     if not leaving.any() and not (own and any(len(own[peer]) for peer in gone)):
         return data
+    test = data.test.take(np.flatnonzero(~leaving))
+
+    def local(peer: int, rows: TensorBatch) -> TensorBatch:
+        if peer in gone:
+            return rows.take(gone[:0])
+        if rows is data.test:  # of a peer that joined
+            return test
+        owned = leaving[present == peer]
+        return rows.take(np.flatnonzero(~owned)) if owned.any() else rows
+
+    marked = owner.copy()
+    marked[np.flatnonzero(owner != REMOVED)[leaving]] = REMOVED
     return replace(
         data,
-        test=_take(data.test, np.flatnonzero(~leaving[owner != _REMOVED])),
-        test_owner=np.where(leaving, _REMOVED, owner),
-        own_tests=own
-        and tuple(
-            _take(rows, gone[:0]) if peer in gone else rows
-            for peer, rows in enumerate(own)
-        ),
+        test=test,
+        test_owner=marked,
+        own_tests=own and tuple(local(*each) for each in enumerate(own)),
     )
+
+
+def with_checksums(source: Dataset | PeerData) -> SourceRecords:
+    """Return the records with the checksums of all samples."""
+    records = source.source_records
+    (train, origin), present = _training_samples(source), _present_tests(source)
+    if records.checksums is None:
+        sums = batch_checksums(train, source.classes)
+        records = replace(records, checksums=by_position(sums, origin, records.rows))
+    if records.test_checksums is None:
+        sums = batch_checksums(source.test, source.classes)
+        sums = by_position(sums, present, len(records.test_origin))
+        records = replace(records, test_checksums=sums)
+    return records
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SourceLayout:
     """The position of every sample in the source, before any was deleted there.
+
+    Format 3 has only the first five attributes, and its ``origin`` counts in the
+    training set.
 
     Attributes:
         origin: As in ``PeerData``.
@@ -56,6 +89,10 @@ class SourceLayout:
         test_owner: As in ``PeerData``, with -1 for all samples if it has none.
         held_out: As in ``PeerData``; empty if the test set has a source of its own.
         own_tests: Size of each peer's test set; empty if there are none.
+        rows: As in ``SourceRecords``, shape ``(1,)``.
+        test_origin: As in ``SourceRecords``.
+        checksums: The checksum of each sample, or 0 if it is forgotten.
+        test_checksums: Likewise for the test samples.
     """
 
     origin: Index
@@ -63,18 +100,29 @@ class SourceLayout:
     test_owner: Index
     held_out: Mask
     own_tests: Index
+    rows: Index | None = None
+    test_origin: Index | None = None
+    checksums: Index | None = None
+    test_checksums: Index | None = None
 
     @classmethod
     def of(cls, data: PeerData) -> "SourceLayout":
-        """Return the layout of the data."""
-        owner, held = _test_owners(data), data.held_out
+        """Return the layout of the data, without what ``erase`` would remove."""
+        records, rest = with_checksums(data), without_departed_tests(data)
+        assert records.checksums is not None
+        assert records.test_checksums is not None
+        owner, held = rest.test_owners, data.held_out
         known = held is not None and held.sum() == len(owner)
         return cls(
             origin=data.origin,
             offsets=data.offsets,
             test_owner=owner,
             held_out=held if held is not None and known else np.zeros(0, np.bool_),
-            own_tests=np.array([len(x) for x in data.own_tests or ()], np.int64),
+            own_tests=np.array([len(x) for x in rest.own_tests or ()], np.int64),
+            rows=np.array([records.rows], np.int64),
+            test_origin=records.test_origin,
+            checksums=np.where(data.keep, records.checksums[data.origin], 0),
+            test_checksums=np.where(owner != REMOVED, records.test_checksums, 0),
         )
 
 
@@ -88,12 +136,24 @@ class Encoding:
         classes: As in ``PeerData``.
         used_columns: For one-hot tables, whether any remaining sample has a nonzero
             entry in each column; otherwise empty.
+        labels_counted: As in ``PeerData``; None takes it from the source.
     """
 
     peer_names: tuple[str, ...] | None
     num_classes: int
     classes: tuple[Value, ...] | None
     used_columns: Sequence[bool] = ()
+    labels_counted: bool | None = None
+
+
+def missing_rows(source: Dataset | PeerData, layout: SourceLayout) -> Index:
+    """Return the former positions of the retained samples that a source lacks."""
+    if layout.checksums is None or layout.test_origin is None:
+        return np.zeros(0, np.int64)
+    wanted = np.r_[layout.checksums, layout.test_checksums]
+    absent = (find(wanted, _pooled_checksums(source)) < 0) & (wanted != 0)
+    origin = np.r_[layout.origin, layout.test_origin][absent]
+    return np.unique(origin[origin != ELSEWHERE])
 
 
 def restored_candidates(
@@ -104,36 +164,102 @@ def restored_candidates(
 ) -> Iterator[PeerData]:
     """Yield the data for each way in which forgotten samples may have been removed.
 
-    ``requests`` are the forget sets, oldest first, as masks over the store. The samples
-    of the first few may be deleted, with or without the test samples of their peers;
-    the others may be overwritten. The caller verifies each candidate. In all of them,
-    forgotten samples are marked, and replaced by a retained one.
+    ``requests`` are the forget sets, oldest first, as masks over the store. The caller
+    verifies each candidate. In all of them, forgotten samples are marked, and replaced
+    by a retained one.
     """
-    train, test = _source_samples(source, encoding)
+    dropped = np.logical_or.reduce(requests)
+    owner = np.where(_departed(layout, dropped), REMOVED, layout.test_owner)
+    present = np.flatnonzero(owner != REMOVED)
+    if layout.checksums is None or layout.test_checksums is None:
+        matches = _matches_by_position(source, layout, requests, present)
+    else:
+        available = _pooled_checksums(source)
+        wanted = layout.checksums[~dropped], layout.test_checksums[present]
+        matches = iter([(find(wanted[0], available), find(wanted[1], available))])
+    for kept, tested in matches:
+        if (kept < 0).any() or (tested < 0).any():
+            continue
+        rows = np.full(len(dropped), kept[0] if len(kept) else 0)
+        rows[~dropped] = kept
+        parts = [_pooled_samples(source, each, encoding) for each in (rows, tested)]
+        if columns := _with_original_columns(parts, encoding.used_columns):
+            origin, records = _restored_records(
+                source, layout, np.where(dropped, -1, rows), present, tested
+            )
+            data = _assemble(source, layout, encoding, columns, owner, dropped)
+            known = _original_inputs(source.preprocessing, parts, encoding)
+            yield replace(data, origin=origin, records=records, preprocessing=known)
+
+
+def _matches_by_position(
+    source: Dataset | PeerData,
+    layout: SourceLayout,
+    requests: Sequence[Mask],
+    present: Index,
+) -> Iterator[tuple[Index, Index]]:
+    """Yield where the retained and the ``present`` test samples may be in the pool.
+
+    Without checksums, the samples of the first few requests may be deleted, with or
+    without the test samples of their peers; the others may be overwritten.
+    """
+    origin = _training_samples(source)[1]
+    train = np.maximum(find(source.source_records.train_origin, origin), 0)
+    test = len(origin) + np.arange(len(source.test))
     train_at, test_at = layout.origin, np.arange(len(layout.test_owner))
     if shared := bool(len(layout.held_out)):
-        if source.held_out is None or source.held_out.sum() != len(test):
+        held = source.held_out
+        if held is None or (held.sum(), (~held).sum()) != (len(test), len(train)):
             return
-        train = test = _merge(train, test, source.held_out)
+        train = test = np.r_[train, test][np.argsort(np.argsort(held, kind="stable"))]
         train_at = np.flatnonzero(~layout.held_out)[layout.origin]
         test_at = np.flatnonzero(layout.held_out)
     deletions = np.logical_or.accumulate([np.zeros_like(requests[0]), *requests])
-    dropped = deletions[-1]
-    owner = np.where(_departed(layout, dropped), _REMOVED, layout.test_owner)
     for deleted in deletions[::-1]:
         tests = test_at[_departed(layout, deleted)]
         for lost in (tests, tests[:0]) if len(tests) else (tests,):
             gaps = np.r_[train_at[deleted], lost if shared else lost[:0]]
-            kept = _shifted(train_at[~dropped], gaps)
-            tested = _shifted(test_at[owner != _REMOVED], gaps if shared else lost)
-            if kept.max() >= len(train) or tested.max(initial=-1) >= len(test):
-                continue
-            rows = np.full(len(dropped), kept[0])
-            rows[~dropped] = kept
-            parts = _take(train, rows), _take(test, tested)
-            if found := _with_original_columns(parts, encoding.used_columns):
-                known = _original_inputs(source.preprocessing, parts, encoding)
-                yield _assemble(source, layout, encoding, found, owner, dropped, known)
+            kept = _shifted(train_at[~deletions[-1]], gaps)
+            tested = _shifted(test_at[present], gaps if shared else lost)
+            if kept.max() < len(train) and tested.max(initial=-1) < len(test):
+                yield train[kept], test[tested]
+
+
+def _restored_records(
+    source: Dataset | PeerData,
+    layout: SourceLayout,
+    rows: Index,
+    present: Index,
+    tested: Index,
+) -> tuple[Index, SourceRecords]:
+    """Return origin and records; ``rows`` are in the pool, or -1 if forgotten.
+
+    A layout of format 3 has no positions in the source, so the present ones are used.
+    """
+    records, origin = with_checksums(source), _training_samples(source)[1]
+    slots, tests = _present_tests(source), len(layout.test_owner)
+    now, kept = np.r_[origin, records.test_origin[slots]], rows >= 0
+    if layout.rows is None or layout.test_origin is None:
+        size = records.rows
+        then = np.where(kept, now[rows], size + (~kept).cumsum() - 1)
+        test_then = by_position(now[tested] - ELSEWHERE, present, tests) + ELSEWHERE
+    else:
+        size, then, test_then = int(layout.rows[0]), layout.origin, layout.test_origin
+    sums, ids = _pooled_checksums(source), None
+    if records.ids is not None and records.test_ids is not None:
+        ids = np.r_[records.ids[origin], records.test_ids[slots], [""]]
+    moved = (now[rows] != then)[kept].any() or size != records.rows
+    return then, replace(
+        records,
+        rows=size,
+        train_origin=then,
+        test_origin=test_then,
+        ids=None if ids is None else by_position(ids[rows], then, size),
+        test_ids=None if ids is None else by_position(ids[tested], present, tests),
+        checksums=by_position(sums[rows], then, size),
+        test_checksums=by_position(sums[tested], present, tests),
+        caveat=_EDITED if moved else records.caveat,
+    )
 
 
 def _assemble(
@@ -143,24 +269,24 @@ def _assemble(
     parts: Sequence[TensorBatch],
     owner: Index,
     dropped: Mask,
-    preprocessing: TablePreprocessing | None,
 ) -> PeerData:
     store, test = parts
     remaining = ~_emptied(layout, dropped)
-    present, own = owner[owner != _REMOVED], None
+    present, own = owner[owner != REMOVED], None
     if len(layout.own_tests):
-        own = [_take(test, np.flatnonzero(present == i)) for i in range(len(remaining))]
+        own = [test.take(np.flatnonzero(present == i)) for i in range(len(remaining))]
         given = list(getattr(source, "own_tests", None) or ())
-        if (layout.test_owner == _NOBODY).all():  # they are no part of the test set
+        if (layout.test_owner < 0).all():  # they are no part of the test set
             listed = np.flatnonzero(remaining | (len(given) == len(own))).tolist()
             for peer, rows in zip(listed, given, strict=False):
                 own[peer] = _relabel(rows, source, encoding)
     if isinstance(source, Dataset):
-        shared = ("name", "feature_bound", "norm_bound", "condition", "labels_counted")
+        shared = ("name", "feature_bound", "norm_bound", "condition", "texts", "oldest")
         build: Callable[..., PeerData] = PeerData
-        fields = {name: getattr(source, name) for name in (*shared, "texts", "oldest")}
+        fields = {name: getattr(source, name) for name in shared}
     else:
         build, fields = partial(replace, source), {}
+    counted = encoding.labels_counted
     return build(
         **fields,
         store=store,
@@ -172,25 +298,17 @@ def _assemble(
         own_tests=own and tuple(own),
         num_classes=encoding.num_classes,
         classes=encoding.classes,
+        labels_counted=source.labels_counted if counted is None else counted,
         peer_names=encoding.peer_names,
         dropped=dropped,
         vacated=None,
-        preprocessing=preprocessing,
     )
-
-
-def _test_owners(data: PeerData) -> Index:
-    """Return ``test_owner``, or -1 for all if it is missing or of another test set."""
-    owner = data.test_owner
-    if owner is None or (owner != _REMOVED).sum() != len(data.test):
-        return np.full(len(data.test), _NOBODY)
-    return owner
 
 
 def _departed(layout: SourceLayout, dropped: Mask) -> Mask:
     """Return a mask of the test samples whose peers have lost all training samples."""
     emptied = _emptied(layout, dropped)
-    return np.isin(layout.test_owner, [_REMOVED, *np.flatnonzero(emptied)])
+    return np.isin(layout.test_owner, [REMOVED, *np.flatnonzero(emptied)])
 
 
 def _emptied(layout: SourceLayout, dropped: Mask) -> Mask:
@@ -204,17 +322,42 @@ def _shifted(positions: Index, gaps: Index) -> Index:
     return positions - np.searchsorted(np.sort(gaps), positions)
 
 
-def _source_samples(
-    source: Dataset | PeerData, encoding: Encoding
-) -> tuple[TensorBatch, TensorBatch]:
-    """Return the training and test samples in source order, with the run's labels."""
+def _training_samples(source: Dataset | PeerData) -> tuple[TensorBatch, Index]:
+    """Return the training samples and their positions in the source."""
     if isinstance(source, Dataset):
-        train = source.train
-    else:  # positions that no peer uses repeat the first sample
-        rows = np.zeros(source.origin.max() + 1, np.int64)
-        rows[source.origin] = np.arange(len(source.origin))
-        train = _take(source.store, rows)
-    return _relabel(train, source, encoding), _relabel(source.test, source, encoding)
+        return source.train, source.source_records.train_origin
+    return source.store, source.origin
+
+
+def _present_tests(source: Dataset | PeerData) -> Index:
+    """Return the index of each test sample among those that the records list."""
+    if isinstance(source, Dataset):
+        return np.arange(len(source.test))
+    return np.flatnonzero(source.test_owners != REMOVED)
+
+
+def _pooled_checksums(source: Dataset | PeerData) -> Index:
+    """Return the checksums of the pool: the training samples, then the test samples."""
+    records, origin = with_checksums(source), _training_samples(source)[1]
+    assert records.checksums is not None
+    assert records.test_checksums is not None
+    tests = records.test_checksums[_present_tests(source)]
+    return np.concatenate([records.checksums[origin], tests])
+
+
+def _pooled_samples(
+    source: Dataset | PeerData, rows: Index, encoding: Encoding
+) -> TensorBatch:
+    """Return samples of the pool, with the run's labels."""
+    train, test = _training_samples(source)[0], source.test
+    if (rows < len(train)).all():
+        batch = train.take(rows)
+    elif (rows >= len(train)).all():
+        batch = test.take(rows - len(train))
+    else:
+        inputs = torch.cat([train.inputs, test.inputs])
+        batch = TensorBatch(inputs, torch.cat([train.labels, test.labels])).take(rows)
+    return _relabel(batch, source, encoding)
 
 
 def _relabel(
@@ -273,16 +416,3 @@ def _original_inputs(
 def used_columns(*batches: TensorBatch) -> Tensor:
     """Return whether any sample has a nonzero entry in each column."""
     return torch.stack([(x.inputs != 0).any(dim=0) for x in batches]).any(dim=0)
-
-
-def _merge(train: TensorBatch, test: TensorBatch, held_out: Mask) -> TensorBatch:
-    """Return the samples of both sets in the order of their common source."""
-    inputs = torch.cat([train.inputs, test.inputs])
-    labels = torch.cat([train.labels, test.labels])
-    rows = np.where(held_out, len(train) + held_out.cumsum(), (~held_out).cumsum()) - 1
-    return _take(TensorBatch(inputs, labels), rows)
-
-
-def _take(batch: TensorBatch, rows: Index) -> TensorBatch:
-    index = torch.from_numpy(rows)
-    return TensorBatch(batch.inputs[index], batch.labels[index])

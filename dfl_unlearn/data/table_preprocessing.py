@@ -27,6 +27,7 @@ Source = Literal["test", "train", "given", "none"]
 Input = tuple[str, str | None]
 """The column of a model input, and its category if the column is one-hot encoded."""
 
+_PROBED_ROWS = 100
 LEAST_ROWS = 5  # with fewer, the estimate of a deviation can be arbitrarily small
 
 
@@ -56,6 +57,18 @@ class TablePreprocessing:
     def numeric(self) -> dict[str, int]:
         """Position among the inputs of each numeric column."""
         return {x[0]: k for k, x in enumerate(self.inputs) if x and x[1] is None}
+
+    def scaled_integer_columns(self, inputs: Tensor) -> dict[str, int]:
+        """Return those of ``numeric`` that hold standardized integers in ``inputs``."""
+        columns = {}
+        for name, column in self.numeric.items():
+            mean, deviation = self.statistics.get(name, (0, 1))
+            values = inputs[:_PROBED_ROWS, column].double()
+            raw = values[values != 0] * deviation + mean  # 0 may be an imputed gap
+            whole = torch.allclose(raw, raw.round(), rtol=0, atol=1e-5 * deviation)
+            if whole and (mean, deviation) != (0, 1):
+                columns[name] = column
+        return columns
 
     def transform(self, table: Any) -> Tensor:
         """Convert new rows to inputs, as the training samples were converted.

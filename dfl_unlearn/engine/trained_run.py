@@ -25,6 +25,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.formats.tensor_conversion import Rows
 from dfl_unlearn.data.joined_peers import first_peers
+from dfl_unlearn.data.labels import are_names
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import preprocessing_assumptions
 from dfl_unlearn.data.subsampled_test_set import (
@@ -87,6 +88,8 @@ CONTINUED = "continued"
 """Key in ``info`` of the number of requests that a join or training has followed."""
 IMPORTED = "imported"
 """Key in ``info`` that marks imported models after they were trained further."""
+HELD_OUT = "held_out_requests"
+"""Key in ``info`` of the certificates, as JSON, of requests for test samples only."""
 _REPLACED = "replaced"
 """Key in ``info`` that marks models that were put in place of the trained ones."""
 
@@ -315,6 +318,7 @@ class TrainedRun:
         neighbors: Iterable[int | str] | None = None,
         *,
         name: str | None = None,
+        ids: Iterable[int | str] | None = None,
     ) -> "TrainedRun":
         """Add a peer to the network.
 
@@ -329,6 +333,8 @@ class TrainedRun:
                 classes and, for a table, the same ``statistics``.
             neighbors: The peers it is linked to, by index or name; None with a server.
             name: Its name in the topology.
+            ids: The id of each sample, if the run's data have an id column and
+                ``samples`` is not a table with that column.
 
         Returns:
             The run with the new peer, and the earlier history, ledger and requests.
@@ -348,7 +354,7 @@ class TrainedRun:
         """
         from dfl_unlearn.simulation.join_or_train_further import join_peer
 
-        return join_peer(self, samples, neighbors=neighbors, name=name)
+        return join_peer(self, samples, neighbors=neighbors, name=name, ids=ids)
 
     def module(self, peer: int | str) -> nn.Module:
         """Return a copy of a peer's model as a PyTorch module, in evaluation mode.
@@ -471,7 +477,8 @@ class TrainedRun:
             constants and the number of classes, wherever these may depend on the forget
             set; and whether an earlier attempt on these samples was rejected.
         """
-        data, model, gone = self.data, self.model, request.mask(self.data)
+        data, model = self.data.with_tests_forgotten(request.test_items), self.model
+        gone = request.mask(self.data)
         of_model = model.condition if start else model.lasting_condition
         of_steps = model.step_condition if steps else None
         initial = first_peers(data, self.joins[0].peer) if self.joins else data
@@ -624,9 +631,10 @@ class TrainedRun:
         """Erase what depends on the committed forget sets from the run's folder.
 
         This deletes checkpoints, references, trials, evidence, histories, reports and
-        the extractor's feature cache, and writes ``erasure-receipt.txt``. It cannot be
-        undone. If it is interrupted, call it again. Afterwards, use ``load_run``: this
-        object still holds the old data.
+        the extractor's feature cache, removes forgotten ids, labels and test samples,
+        and writes ``erasure-receipt.txt``. It cannot be undone. Call it again if it is
+        interrupted, or if the folder has gained files. Afterwards, use ``load_run``:
+        this object still holds the old data.
 
         Args:
             dry_run: Only list what would be erased.
@@ -720,7 +728,7 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         more = len(network.left) - _MOST
         facts["network"] += f", after {', '.join(gone)}"
         facts["network"] += f" and {more} more left" if more > 0 else " left"
-    if data.classes is not None and not isinstance(data.classes[0], str):
+    if data.classes is not None and not are_names(data.classes):
         facts["data"] += (
             f"; classes 0 to {data.num_classes - 1} are the labels "
             f"{validate.safe_repr(data.classes)}"

@@ -421,12 +421,26 @@ class EvaluationView:
 
         return tuple(self.cache.get(("classes gone",), compute, common=True).tolist())
 
+    def in_classes(self, labels: Tensor, *, forgotten: bool) -> Tensor:
+        """Return a mask of the labels that ``test_rows`` selects."""
+        if forgotten:
+            return torch.isin(
+                labels, torch.tensor(self.classes_gone, dtype=torch.int64)
+            )
+
+        def compute() -> Tensor:
+            gone = self.request.mask(self.data)
+            return torch.from_numpy(self.data.vanished_classes(gone))
+
+        vanished = self.cache.get(("classes vanished",), compute, common=True)
+        return ~torch.isin(labels, vanished)
+
     def test_rows(self, *, forgotten: bool) -> TensorBatch:
-        """Return the test samples of the unlearned classes, or of all others.
+        """Return the test samples of the unlearned classes, or of the retained ones.
 
         Args:
-            forgotten: If True, return those of ``classes_gone``; otherwise all others,
-                which is the entire test set if no class is unlearned entirely.
+            forgotten: If True, return those of ``classes_gone``; otherwise those of the
+                classes that neither this nor an earlier request has removed entirely.
 
         Returns:
             At least one sample.
@@ -435,11 +449,8 @@ class EvaluationView:
             MissingInputError: If there are none.
         """
         tests = self.rows("test")
-        gone = torch.isin(
-            label_groups(tests.labels),
-            torch.tensor(self.classes_gone, dtype=torch.int64),
-        )
-        index = torch.nonzero(gone == forgotten)[:, 0]
+        chosen = self.in_classes(label_groups(tests.labels), forgotten=forgotten)
+        index = torch.nonzero(chosen)[:, 0]
         if len(index) == 0:
             which = "an entirely unlearned class" if forgotten else "a retained class"
             raise MissingInputError(

@@ -39,6 +39,7 @@ from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.input_conversion import as_topology
 from dfl_unlearn.topology.load_and_save import load_topology
+from dfl_unlearn.unlearning.arguments import warn_of_ambiguities
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import label_of
 
@@ -108,6 +109,7 @@ def check_requests(
     if experiment.events:
         everyone = data_with_joining_peers(experiment, topology)
         topology, data = check_events(experiment, topology, data, model, everyone)
+    warn_of_ambiguities(experiment.forget, topology.labels, data)
     for request in resolved_requests(experiment, data, topology.labels):
         for protocol in experiment.unlearning:
             check_before_training(

@@ -25,10 +25,10 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.terminal import table_cells, table_lines
 from dfl_unlearn.unlearning.arguments import (
-    ambiguous_peer_warnings,
     as_protocol_instance,
     as_request_list,
     require_trained_run,
+    warn_of_ambiguities,
 )
 from dfl_unlearn.unlearning.attempt_identity import protocol_settings_json
 from dfl_unlearn.unlearning.checks import check_before_training
@@ -206,7 +206,9 @@ def compare(
     asked, chosen = as_request_list(request), _resolve_protocols(protocols)
     if len(asked) != 1:
         raise InvalidArgumentError(
-            f"request: must be one, got {len(asked)}; call compare for each"
+            f"request: must be one, got {len(asked)}; for a forget set that spans "
+            "peers use ForgetRequest.records(ids), or coalesce(requests, run.data) "
+            "from dfl_unlearn.data.merge_requests; otherwise call compare for each"
         )
     more = (metrics,) if isinstance(metrics, str) else tuple(metrics)
     for name in more:
@@ -214,6 +216,7 @@ def compare(
     execution = ExecutionConfig(progress=True) if execution is None else execution
     validate.of_type(ExecutionConfig, execution=execution)
     validate.of_type(bool, reference=reference)
+    warnings = warn_of_ambiguities(asked, run.topology.labels, run.data)
     one = asked[0].numbered(run.topology.labels).resolve(run.data)
     one = replace(one, request_id=one.request_id or f"r{run.requests}")
     parts = run.topology, run.model, run.data.num_classes
@@ -237,7 +240,7 @@ def compare(
         refusals=tuple(refusals),
         shown_metrics=more,
         remarks=(
-            *ambiguous_peer_warnings(asked[0], run.topology.labels),
+            *warnings,
             *(f"{r.protocol} rejected the request: {r.error}" for r in refusals),
         ),
     )

@@ -270,12 +270,30 @@ def _with_legacy_defaults(table: Mapping[str, Any], where: str) -> dict[str, Any
     if isinstance(data, dict):
         use = data.get("use")
         meant = MEANT.get(f"datasets {use}", {}) if isinstance(use, str) else {}
-        found["data"] = {**meant, **data}
+        found["data"] = with_earlier_inputs({**meant, **data}, always=False)
     if isinstance(found.get("unlearning"), list):
         found["unlearning"] = [
             fill_omitted_fields(form) for form in found["unlearning"]
         ]
     return found
+
+
+def with_earlier_inputs(data: Any, *, always: bool = True) -> Any:
+    """Return a data section that reads tables and ``lists`` as version 0.2.0 did.
+
+    Unless ``always``, its own settings take precedence.
+    """
+    if not isinstance(data, dict):
+        return data
+    data, partition = dict(data), data.get("partition")
+    if data.get("use") == "table" and (always or "legacy_cells" not in data):
+        data["legacy_cells"] = True
+    if isinstance(partition, dict) and partition.get("use") == "lists":
+        data["partition"] = {
+            **partition,
+            "legacy": always or partition.get("legacy", True),
+        }
+    return data
 
 
 def _is_pinned_or_file_graph(name: object) -> bool:

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.joined_peers import with_peer_samples
+from dfl_unlearn.data.joined_peers import Identities, with_peer_samples
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.input_reconciliation import (
@@ -22,6 +22,7 @@ from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest
 from dfl_unlearn.simulation.join_or_train_further import (
     check_trains_further,
+    join_peer,
     topology_after_join,
 )
 from dfl_unlearn.topology.graph import Topology
@@ -56,9 +57,8 @@ def check_events(
                 topology = topology_after_join(
                     topology, config, event.join or None, name
                 )
-                data = with_peer_samples(
-                    data, everyone.local(peer), topology.labels[-1]
-                )
+                samples, known = everyone.local(peer), Identities.of(everyone, peer)
+                data = with_peer_samples(data, samples, topology.labels[-1], known)
             else:
                 assert event.forget is not None
                 assert event.unlearning is not None
@@ -93,7 +93,13 @@ def apply_events(
         elif event.join is not None:
             peer, data = run.data.n, float_labels_to_classes(run.model, everyone())
             tell(f"peer {peer} joins after round {run.state.round}")
-            run = run.join(data.local(peer), event.join or None, name=_name(data, peer))
+            run = join_peer(
+                run,
+                data.local(peer),
+                neighbors=event.join or None,
+                name=_name(data, peer),
+                **vars(Identities.of(data, peer)),
+            )
         else:
             assert event.forget is not None
             assert event.unlearning is not None

@@ -9,6 +9,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.forget import Departure, ForgetRequest, Normalization, RowKind
+from dfl_unlearn.data.formats.id_list import read_ids
 from dfl_unlearn.data.poisoning import BackdoorSettings
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.evaluation.metrics import metrics
@@ -147,13 +148,16 @@ class RequestForm:
     """A forget request as written in a file; see ``ForgetRequest``.
 
     Attributes:
-        kind: ``samples``, ``class``, ``peer``, ``each-peer`` (every peer in turn) or
-            ``poisoned`` (the samples with a backdoor trigger).
+        kind: ``records``, ``samples``, ``class``, ``peer``, ``each-peer`` (every peer
+            in turn) or ``poisoned`` (the samples with a backdoor trigger).
         peer: The owner, for ``samples`` and ``peer``: its index, or its vertex name as
             a string.
         indices: Local sample indices, for ``samples``; an alternative to ``fraction``.
         fraction: Fraction of the owner's samples.
-        class_id: The class.
+        class_id: The index of the class.
+        label: The label of the class; an alternative to ``class_id``.
+        ids: For ``records``, their ids, or their positions if the data have no ids.
+        ids_file: A text or ``.npy`` file with these ids; an alternative to ``ids``.
         peers: The owners, for ``class``, given as for ``peer``; None means every peer
             that holds the class. For ``peer``, several owners in place of one.
         seed: Seed for sampling a ``fraction``; by default the experiment's.
@@ -164,7 +168,7 @@ class RequestForm:
         departure: For ``peer``: ``relay``, or ``leave`` the network.
     """
 
-    kind: Literal[RowKind, "each-peer", "poisoned"]
+    kind: Literal[RowKind, "records", "each-peer", "poisoned"]
     peer: int | str | None = None
     indices: tuple[int, ...] | None = None
     fraction: float | None = None
@@ -176,6 +180,9 @@ class RequestForm:
     reason: str = ""
     request_id: str = ""
     departure: Departure = "relay"
+    label: str | int | None = None
+    ids: tuple[str | int, ...] | None = None
+    ids_file: str | None = None
 
     def build(self) -> ForgetRequest:
         """Return the request.
@@ -186,9 +193,13 @@ class RequestForm:
         belongs = {
             "samples": {"peer", "indices", "fraction"},
             "peer": {"peer" if self.peers is None else "peers"},
-            "class": {"class_id", "peers"},
+            "class": {"class_id" if self.label is None else "label", "peers"},
+            "records": {"ids" if self.ids_file is None else "ids_file"},
         }.get(self.kind, set())
-        for name in ("peer", "indices", "fraction", "class_id", "peers"):
+        for name in (
+            *("peer", "indices", "fraction", "class_id", "peers"),
+            *("label", "ids", "ids_file"),
+        ):
             if getattr(self, name) is not None and name not in belongs:
                 raise InvalidArgumentError(
                     f"{name}: must be left out for kind {self.kind!r}; it takes "
@@ -202,9 +213,18 @@ class RequestForm:
             "departure": self.departure,
         }
         if self.kind == "class":
-            if self.class_id is None:
-                raise InvalidArgumentError("class_id: is missing; give an integer")
-            return ForgetRequest.class_(self.class_id, self.peers, **options)
+            if self.class_id is None and self.label is None:
+                raise InvalidArgumentError(
+                    "class_id: is missing; give an integer, or the class's label"
+                )
+            return ForgetRequest.class_(
+                self.class_id, self.peers, label=self.label, **options
+            )
+        if self.kind == "records":
+            ids = self.ids if self.ids_file is None else read_ids(self.ids_file)
+            if ids is None:
+                raise InvalidArgumentError("ids: is missing; give a list, or ids_file")
+            return ForgetRequest.records(ids, **options)
         if self.kind == "each-peer":
             return ForgetRequest.each_peer(**options)
         if self.kind == "poisoned":
@@ -240,6 +260,8 @@ class RequestForm:
             reason=request.reason,
             request_id=request.request_id,
             departure=request.departure,
+            label=request.label,
+            ids=request.ids or None,
         )
 
 

@@ -31,6 +31,7 @@ from dfl_unlearn.models.modules.dry_run import (
     first_error_line,
     multi_input_hint,
 )
+from dfl_unlearn.models.modules.embeddings import EMBEDDINGS, scaled_index_column
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.models.modules.unwrapping import unwrap_module
 from dfl_unlearn.models.multi_label import for_several_labels, inferred_loss
@@ -90,6 +91,7 @@ def as_model(given: FlatModel | str | nn.Module, data: LabelledData) -> FlatMode
         )
         if labels.ndim == 1:
             return given
+    _reject_standardized_indices(given, data)
     plain = isinstance(given, nn.Module)
     if isinstance(given, nn.Module):
         given = _wrap_with_inferred_loss(
@@ -153,6 +155,27 @@ def treats_labels_as_classes(
             )
         return binary and (one.meaning != "number" or trial.expects_signed_labels())
     return False
+
+
+def _reject_standardized_indices(given: object, data: LabelledData) -> None:
+    """Reject a module that looks up an embedding by a standardized table column."""
+    table = getattr(data, "preprocessing", None)
+    module = next(given.modules())[1] if isinstance(given, FlatModel) else given
+    raw = getattr(data, "extractor", None) is None
+    if table is None or not raw or not isinstance(module, nn.Module):
+        return
+    if not any(isinstance(layer, EMBEDDINGS) for layer in module.modules()):
+        return
+    scaled = table.scaled_integer_columns(data.store.inputs)
+    with use_as_global_rng(RngTree(0).torch("init")):
+        name = scaled and scaled_index_column(module, data.store.inputs, scaled)
+    if name:
+        raise InvalidArgumentError(
+            "model: must get unscaled indices for its embedding, got the column "
+            f"{validate.safe_repr(name)}, which the table standardizes; give "
+            'from_table statistics="none", or statistics={column: (mean, deviation)} '
+            "for the other columns only"
+        )
 
 
 def _warn_if_binary_targets(labels: Tensor) -> None:

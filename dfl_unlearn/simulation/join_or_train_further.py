@@ -12,7 +12,13 @@ from typing import Any
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.data.joined_peers import encode_samples, with_peer_samples
+from dfl_unlearn.data.joined_peers import (
+    Identities,
+    encode_samples,
+    joining_ids,
+    with_peer_samples,
+)
+from dfl_unlearn.data.source_records import Index
 from dfl_unlearn.engine.callbacks import Callback, notify_callbacks
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.input_reconciliation import bind_topology_schedule
@@ -98,11 +104,22 @@ def join_peer(
     *,
     neighbors: Iterable[int | str] | None,
     name: str | None,
+    ids: Iterable[Any] | None = None,
+    origin: Index | None = None,
 ) -> TrainedRun:
-    """Add a peer to a run; see ``TrainedRun.join``."""
+    """Add a peer to a run; see ``TrainedRun.join`` and ``Identities``."""
     topology = topology_after_join(run.topology, run.config, neighbors, name)
     batch = encode_samples(run.data, samples)
-    data = with_peer_samples(run.data, batch, topology.labels[-1])
+    known = Identities(origin, joining_ids(run.data, samples, ids, len(batch)))
+    if known.ids is not None and (earlier := run.data.ids) is not None:
+        forgotten = set(earlier[~run.data.keep]) - set(earlier[run.data.keep])
+        if again := sum(each in forgotten for each in known.ids):
+            _log.warning(
+                "samples: %d belong to records that were forgotten, and will be "
+                "trained on; leave them out, or forget these records again",
+                again,
+            )
+    data = with_peer_samples(run.data, batch, topology.labels[-1], known)
     run.model.check_data(data.store.inputs, data.num_classes, data.store.labels)
     solved = is_closed_form(run.config, 0)
     join = Join(

@@ -1,6 +1,5 @@
 """The ``unlearn`` entry point: validate a request, run a protocol, measure its cost."""
 
-import logging
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -38,10 +37,10 @@ from dfl_unlearn.simulation.training_cache.retrained_references import (
     retrain_cached,
 )
 from dfl_unlearn.unlearning.arguments import (
-    ambiguous_peer_warnings,
     as_protocol_instance,
     as_request_list,
     require_trained_run,
+    warn_of_ambiguities,
 )
 from dfl_unlearn.unlearning.attempt_identity import (
     identify_attempt,
@@ -62,7 +61,7 @@ from dfl_unlearn.unlearning.contracts import (
     unlearners,
 )
 from dfl_unlearn.unlearning.cost import add_communication_cost
-from dfl_unlearn.unlearning.empty_request import empty_request_outcome
+from dfl_unlearn.unlearning.empty_request import empty_request_outcome, held_out_outcome
 from dfl_unlearn.unlearning.pairwise_privacy_note import with_pairwise_exposure
 from dfl_unlearn.unlearning.recovery_curve import RecoveryRecorder
 from dfl_unlearn.unlearning.request_screening import Screening, add_screening_advice
@@ -84,8 +83,6 @@ from dfl_unlearn.unlearning.requests.residual_influence import (
 if TYPE_CHECKING:
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
     from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
-
-_log = logging.getLogger(__name__)
 
 
 @phase("unlearning")
@@ -111,7 +108,7 @@ def unlearn(
             is executed in order, each request on the outcome of the previous one; a
             request listed twice under the same id is executed once. An empty list
             returns the run's own state with status ``exact``, at no cost, and stores
-            nothing.
+            nothing. Records that are all held out leave the state unchanged, too.
         protocol: A protocol or baseline. Its registered name or its class selects the
             default hyperparameters.
         reference: If True, also retrain without the forget set (same seeds) as the
@@ -160,13 +157,7 @@ def unlearn(
     if screening is not None:
         validate.of_type(Screening, screening=screening)
     labels = run.topology.labels
-    said = tuple(
-        dict.fromkeys(
-            text for one in asked for text in ambiguous_peer_warnings(one, labels)
-        )
-    )
-    for text in said:
-        _log.warning("%s", text)
+    said = warn_of_ambiguities(asked, labels, run.data)
     requests = _unique_requests([one.numbered(labels) for one in asked], run)
     if not requests:
         return empty_request_outcome(
@@ -184,10 +175,14 @@ def unlearn(
     done: list[Outcome] = []
     for number, one in enumerate(requests):
         try:
-            resolved = one.resolve(run.data)
-            outcome = _UnlearningAttempt(
-                run, resolved, protocol, reference, screening, keep_checkpoints
-            ).execute(folder)
+            one = one.looked_up(run.data)
+            if one.is_nothing and one.test_items:
+                outcome = held_out_outcome(run, one, protocol)
+            else:
+                resolved = one.resolve(run.data)
+                outcome = _UnlearningAttempt(
+                    run, resolved, protocol, reference, screening, keep_checkpoints
+                ).execute(folder)
         except DflUnlearnError as error:
             error.outcomes = tuple(done)
             raise
@@ -435,7 +430,7 @@ def _add_common_certificate_notes(
     if certificate is None:
         return None
     notes = list(certificate.notes)
-    if request.coalesced:
+    if request.coalesced and not request.is_records:
         notes.append(
             f"{len(request.coalesced)} requests ({', '.join(request.coalesced)}) "
             "executed as one: one correction, one release"

@@ -1,5 +1,6 @@
 """Parsing and validation of the arguments of ``unlearn``."""
 
+import logging
 import numbers
 from collections.abc import Iterable, Sequence
 from typing import cast
@@ -7,10 +8,14 @@ from typing import cast
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import ambiguous_peer_note
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.record_lookup import class_index_warning, record_warnings
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, unlearners
+
+_log = logging.getLogger(__name__)
 
 
 def require_trained_run(run: object, request: object) -> TrainedRun:
@@ -49,16 +54,23 @@ def as_request_list(request: object) -> list[ForgetRequest]:
     return several
 
 
-def ambiguous_peer_warnings(
-    request: ForgetRequest, labels: Sequence[str]
+def warn_of_ambiguities(
+    requests: Iterable[ForgetRequest], labels: Sequence[str], data: PeerData
 ) -> tuple[str, ...]:
-    """Return a warning for each peer index that is also another peer's label."""
-    if (
-        request.kind == "class" and request.items
-    ):  # its owners were looked up, not user-supplied
-        return ()
-    given = (peer for peer in request.peers if not isinstance(peer, str))
-    return tuple(filter(None, (ambiguous_peer_note(peer, labels) for peer in given)))
+    """Log and return a warning wherever a request may not mean what the user thinks."""
+    warnings: list[str] = []
+    for request in requests:
+        if not (request.items and (request.kind == "class" or request.is_records)):
+            given = (peer for peer in request.peers if not isinstance(peer, str))
+            warnings += (ambiguous_peer_note(peer, labels) for peer in given)
+        if request.class_id is not None and not request.items:
+            warnings.append(class_index_warning(data, request.class_id))
+        if request.ids:
+            warnings += record_warnings(data, request.ids)
+    distinct = tuple(filter(None, dict.fromkeys(warnings)))
+    for text in distinct:
+        _log.warning("%s", text)
+    return distinct
 
 
 def as_protocol_instance(protocol: object) -> UnlearningProtocol:
@@ -114,7 +126,8 @@ def _not_a_request_message(given: object) -> str:
     elif isinstance(given, list) and given:
         why = (
             "for samples of a peer use ForgetRequest.samples(peer, "
-            f"indices={validate.safe_repr(given)}), for entire peers a list of "
+            f"indices={validate.safe_repr(given)}), for rows of the source "
+            "ForgetRequest.records(rows), for entire peers a list of "
             "ForgetRequest.whole_peer(number)"
         )
     else:

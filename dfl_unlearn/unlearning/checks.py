@@ -97,7 +97,7 @@ def check_request_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> 
     kinds = getattr(protocol, "kinds", None)
     if kinds is not None and request.kind not in kinds:
         remedy = "use retrain"
-        if request.coalesced:
+        if request.coalesced and not request.is_records:
             remedy = "it cannot coalesce these requests, send them one after the other"
         elif hasattr(protocol, "why_not"):
             remedy = protocol.why_not(request.kind)

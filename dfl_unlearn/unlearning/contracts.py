@@ -22,13 +22,15 @@ from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
-from dfl_unlearn.data.forget import ForgetRequest, describe_request
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.request_description import describe_records, describe_request
 from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import (
+    HELD_OUT,
     CarriedOut,
     TrainedRun,
     describe_scored_test_samples,
@@ -258,6 +260,13 @@ class Outcome:
         Raises:
             RefusedError: If a peer that has not left still lacks the corrected model.
         """
+        if self.request.is_nothing and self.certificate and self.request.test_items:
+            issued = [*self.run.info.get(HELD_OUT, ()), self.certificate.to_json()]
+            return self.run.replaced(
+                data=self.run.data.with_tests_forgotten(self.request.test_items),
+                info={**self.run.info, HELD_OUT: issued},
+                folder=None,
+            )
         if self.request.is_nothing:
             return self.run
         left = {} if self.progress is None else self.progress.left
@@ -406,15 +415,19 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
 
     Returns:
         ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
-        ``status``, the test metric (evaluated if cheap), ``preparation`` and ``notes``.
+        ``records`` and ``held out``, which name ids, ``status``, the test metric
+        (evaluated if cheap), ``preparation`` and ``notes``.
     """
     run, request = outcome.run, outcome.request
     settings = format_settings(outcome.protocol)
     facts = {
-        "forgotten": f"{describe_request(request, run.topology.labels)}"
+        "forgotten": f"{describe_request(request, run.topology.labels, run.data)}"
         f"{_format_forget_size(outcome)}, "
         f"request {request.request_id or '-'}",
-        "protocol": f"{outcome.label} {settings}".rstrip(),
+        **describe_records(request, run.data),
+        "protocol": "none is needed"
+        if request.is_nothing and request.test_items
+        else f"{outcome.label} {settings}".rstrip(),
         "certificate": format_certificate_status(outcome.certificate),
     }
     if outcome.status != "complete":

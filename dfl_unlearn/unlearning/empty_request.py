@@ -1,11 +1,11 @@
-"""Outcome of an empty request list: the run's own state, at no cost."""
+"""Outcome of a request without training samples: the run's own state, at no cost."""
 
 from dataclasses import replace
 
 from dfl_unlearn.accounting.certificate import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import MessageLog
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.trained_run import HELD_OUT, TrainedRun
 from dfl_unlearn.unlearning.certificates.exact import certify_without_noise
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
 
@@ -49,4 +49,34 @@ def empty_request_outcome(
         ledger=run.ledger.fork(),
         messages=MessageLog(),
         reference=run if reference is True else given,
+    )
+
+
+def held_out_outcome(
+    run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol
+) -> Outcome:
+    """Return the outcome for records that only the test set holds; no protocol runs.
+
+    Test samples can reach the models only through preprocessing and early stopping, so
+    the certificate lists the run's conditions.
+    """
+    number = len(run.info.get(HELD_OUT, ()))
+    request = replace(request, request_id=request.request_id or f"held-out-{number}")
+    untrained = Assumption(
+        name="forgotten rows",
+        value="held out",
+        source="proven",
+        note="no peer trained on them, so the models are unchanged",
+    )
+    certificate = certify_without_noise(
+        method="none",
+        request_id=request.request_id,
+        scope="joint",
+        assumptions=(untrained, *run.conditions(request, steps=False)),
+        observers=("public",),
+        notes=("the reference is the same run without these test samples",),
+    )
+    unchanged = empty_request_outcome(run, protocol, "none", False)
+    return replace(
+        unchanged, request=request, certificate=certificate, personal=run.personal
     )

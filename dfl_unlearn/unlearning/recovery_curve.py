@@ -147,9 +147,7 @@ class RecoveryProbe:
         labels, test = data.store.labels.numpy(), data.test
         kept = np.ones(len(test), dtype=np.bool_)
         if labels.ndim == 1:
-            left = labels[data.keep & ~self.forgotten]
-            gone = np.setdiff1d(labels[self.forgotten], left)
-            kept = ~np.isin(test.labels.numpy(), gone)
+            kept = ~np.isin(test.labels.numpy(), data.vanished_classes(self.forgotten))
         size = len(test) if len(test) <= SMALL_TEST_SET else self._size
         return _stratified(test, kept, size)
 

@@ -74,7 +74,10 @@ def test_peers_share_it_out_without_loss(name, loaded, fields):
     data = build(name, loaded, fields)
     peers = PeerData.load(data, 5, "dirichlet" if data.num_classes else "iid")
     assert peers.n == 5
-    assert sorted(peers.origin) == list(range(len(data.train)))
+    trained = (
+        np.ones(len(data.train), bool) if data.held_out is None else ~data.held_out
+    )
+    assert sorted(peers.origin) == np.flatnonzero(trained).tolist()
     assert peers.num_classes == data.num_classes
     assert peers.name == name
 

@@ -40,16 +40,11 @@ def by_site(table, **options):
     return PeerData.from_table(table, "ill", peer="site", **options)
 
 
-def source_rows(data, mask):
-    """The rows of the table that hold these samples of the store."""
-    return np.flatnonzero(~data.held_out)[data.origin[mask]]
-
-
 def test_columns_are_standardized_by_the_test_rows_and_new_rows_likewise():
     table = patients().assign(town=np.resize(["x", "y"], 60))
     data = by_site(table, one_hot=True)
     scaler = StandardScaler().fit(table.loc[data.held_out, [*NUMBERS, "smokes"]])
-    rows = table.iloc[source_rows(data, data.keep)]
+    rows = table.iloc[data.origin[data.keep]]
     expected = scaler.transform(rows[[*NUMBERS, "smokes"]])
     np.testing.assert_allclose(data.store.inputs[:, :3], expected, atol=1e-6)
     reordered = rows.drop(columns="ill").iloc[:, ::-1]
@@ -133,7 +128,7 @@ def test_a_peer_far_from_the_others_does_not_make_a_regression_diverge():
 def test_retraining_is_exact_iff_it_ignores_the_forgotten_rows(options, asked, status):
     table, digests = patients(), set()
     data = by_site(table, test_share=0 if "test" in options else 0.2)
-    rows = source_rows(data, asked.mask(data))
+    rows = data.origin[asked.mask(data)]
     rows = table.index[table["site"] == "b"] if asked is PEER else rows
     for shift in (0, 30):
         table.loc[rows, "age"] += shift
@@ -163,13 +158,15 @@ def test_a_run_keeps_its_statistics_when_forgotten_rows_are_deleted(
     options = {"missing": "impute", "one_hot": True}
     data = by_site(file if in_file else table, **options)
     run = simulate("ring", data, "logistic", rounds=2, folder=tmp_path / "run")
-    assert json.loads((run.folder / "manifest.json").read_text())["format"] == 3
+    assert (
+        json.loads((run.folder / "manifest.json").read_text())["format"] == 3 + in_file
+    )
     if in_file:
         assert (
             load_run(run.folder).data.recipe["dataset_options"]["statistics"] == "test"
         )
     commit_outcome(unlearn(run, asked, "retrain", folder=run.folder)).erase()
-    gone = source_rows(data, asked.mask(data))
+    gone = data.origin[asked.mask(data)]
     table = table.drop(table.index[1::3] if asked is PEER else gone)
     table.to_csv(file, index=False)
     fresh = by_site(table, **options)

@@ -96,10 +96,16 @@ def test_the_receipt_says_which_rows_of_a_joined_peer_must_stay(tmp_path):
     table = sites()
     run = joined(table, tmp_path)
     outcome = unlearn(run, ForgetRequest.whole_peer(3), "retrain", folder=run.folder)
-    assert "may only be overwritten" in commit_outcome(outcome).erase().receipt
+    assert (
+        "joined in the experiment must stay" in commit_outcome(outcome).erase().receipt
+    )
     table[table.site != "s"].to_csv(tmp_path / "sites.csv", index=False)
-    with pytest.raises(errors.DflUnlearnError, match="may only be overwritten"):
+    with pytest.raises(errors.DflUnlearnError, match="must stay"):
         load_run(run.folder)
+    table[(table.site != "s") | run.data.held_out].to_csv(
+        tmp_path / "sites.csv", index=False
+    )
+    assert load_run(run.folder).data.retained[3] == 0
     table.loc[(table.site == "s") & ~run.data.held_out, ["a", "b"]] = 0
     table.to_csv(tmp_path / "sites.csv", index=False)
     assert load_run(run.folder).data.retained[3] == 0

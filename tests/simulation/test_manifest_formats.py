@@ -47,11 +47,11 @@ def test_a_departure_raises_the_number_as_its_commit_begins(tmp_path, monkeypatc
     )
     assert manifest(tmp_path)["format"] == 1
     outcomes.commit_outcome(outcome)
-    assert begun[0]["format"] == begun[0]["next"]["format"] == 3
-    assert manifest(tmp_path)["format"] == 3
+    assert begun[0]["format"] == begun[0]["next"]["format"] == 4
+    assert manifest(tmp_path)["format"] == 4
 
     # With the lower number it is read all the same, and renumbered by the next write.
     RunFolder(tmp_path).write_json("manifest.json", manifest(tmp_path) | {"format": 1})
     assert load_run(tmp_path).topology.left == (1,)
     assert resume(tmp_path, rounds=3).topology.left == (1,)
-    assert manifest(tmp_path)["format"] == 3
+    assert manifest(tmp_path)["format"] == 4

@@ -174,7 +174,7 @@ def test_a_folder_and_memory_give_the_same_run(tmp_path):
         assert [(c.status, c.epsilon) for c in run.certificates] == [("certified", 1)]
     for name in "ab":
         assert (
-            json.loads((tmp_path / name / "manifest.json").read_text())["format"] == 3
+            json.loads((tmp_path / name / "manifest.json").read_text())["format"] == 4
         )
         assert resume(tmp_path / name, rounds=14).digest == longer.digest
 

@@ -66,6 +66,7 @@ def read_arrays(
     *,
     names: Sequence[str] | None = None,
     max_load_bytes: int = LOAD_BYTES.most,
+    any_plain_type: bool = False,
 ) -> Arrays:
     """Read the arrays of an untrusted file.
 
@@ -74,6 +75,8 @@ def read_arrays(
             ``.npy`` file takes its name from ``names``, or is called ``array``.
         names: The exact set of names that the file must contain; None accepts any.
         max_load_bytes: Limit on the total size of the arrays, in bytes.
+        any_plain_type: Whether NumPy's files may also hold strings, and integers of any
+            width.
 
     Returns:
         Writable arrays by name, with the stored shapes. Each is little-endian float32,
@@ -105,7 +108,7 @@ def read_arrays(
         )
     with _open_regular_file(path, where) as file:
         reader = _ArrayFileReader(
-            where, max_load_bytes, os.fstat(file.fileno()).st_size
+            where, max_load_bytes, os.fstat(file.fileno()).st_size, any_plain_type
         )
         try:
             found = _READERS[kind](reader, file)
@@ -163,10 +166,11 @@ def _format_name(name: str) -> str:
 class _ArrayFileReader:
     """Reads one file, checking every size against the limit and the file size."""
 
-    def __init__(self, where: str, limit: int, size: int) -> None:
+    def __init__(self, where: str, limit: int, size: int, any_plain_type: bool) -> None:
         self.where = where
         self.limit = limit
         self.size = size
+        self.any_plain_type = any_plain_type
 
     def read_npy(self, file: IO[bytes]) -> Arrays:
         return {"array": self._read_npy_array(file, self.size, "array")}
@@ -287,9 +291,12 @@ class _ArrayFileReader:
             raise UnsafeFormatError(
                 f"{self.where}: {_format_name(name)} holds Python objects, which are "
                 "stored as executable pickle data and never loaded; save plain numbers"
+                + (", or array.astype(str)" if self.any_plain_type else "")
             )
         kind = dtype.name if dtype.isnative or dtype.itemsize == 1 else None
-        self._check_dtype(kind if kind in DTYPES else None, name, {"dtype": str(dtype)})
+        plain = self.any_plain_type and dtype.kind in "iuSU" and dtype.itemsize
+        allowed = kind in DTYPES or plain
+        self._check_dtype(kind if allowed else None, name, {"dtype": str(dtype)})
         sides = tuple(_check_nonnegative_int(side) for side in shape)
         nbytes = math.prod(sides) * dtype.itemsize
         header = file.tell()

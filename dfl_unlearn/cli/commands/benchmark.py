@@ -64,7 +64,8 @@ def benchmark(
         list[str] | None,
         typer.Option(
             metavar="WHAT",
-            help="What to forget: peer=3, peer=1,3, class=0, each-peer or poisoned. "
+            help="What to forget: peer=3, peer=1,3, class=0, label=dog, ids=A,B, "
+            "each-peer or poisoned. "
             "May be repeated.",
         ),
     ] = None,
@@ -181,11 +182,16 @@ def _parse_request(text: str) -> dict[str, Any]:
         return {"kind": text}
     if kind == "peer" and value:
         return {"kind": kind, "peers": words}
+    if kind == "ids" and value:
+        return {"kind": "records", "ids": value.split(",")}
+    if kind == "label" and value:
+        return {"kind": "class", "label": value}
     if kind == "class" and len(words) == 1 and isinstance(words[0], int):
         return {"kind": kind, "class_id": words[0]}
     raise InvalidArgumentError(
-        "--request: must be peer=3, peer=1,3, class=0, each-peer or poisoned, got "
-        f"{safe_repr(text)}; give other requests as [[forget]] in a file"
+        "--request: must be peer=3, peer=1,3, class=0, label=dog, ids=A,B, each-peer "
+        f"or poisoned, got {safe_repr(text)}; give other requests as [[forget]] in a "
+        "file"
     )
 
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any
@@ -45,12 +46,31 @@ def unlearn(
             help="Hyperparameters of the protocol, e.g. epsilon=0.5",
         ),
     ] = None,
+    ids: Annotated[
+        str | None,
+        typer.Option(
+            metavar="A,B",
+            help="Forget these records at all peers: values of the id column, or else "
+            "rows of the source, counted from 0.",
+        ),
+    ] = None,
+    ids_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Like --ids, from a text file with one per line or from a .npy file.",
+        ),
+    ] = None,
     peer: Annotated[
         str | None,
         typer.Option(help="Number or name of the peer whose data to forget."),
     ] = None,
     indices: Annotated[
-        str | None, typer.Option(help="Forget these samples of --peer, e.g. 0,4,17.")
+        str | None,
+        typer.Option(
+            help="Forget these training samples of --peer, e.g. 0,4,17. For rows of a "
+            "table use --ids."
+        ),
     ] = None,
     fraction: Annotated[
         float | None,
@@ -73,8 +93,11 @@ def unlearn(
         int | None,
         typer.Option(
             "--class",
-            help="Forget all samples of a class, at all peers or only at --peer.",
+            help="Forget the class with this index, at all peers or only at --peer.",
         ),
+    ] = None,
+    label: Annotated[
+        str | None, typer.Option(help="Like --class, by the label in your data.")
     ] = None,
     request_file: Annotated[
         Path | None,
@@ -135,7 +158,8 @@ def unlearn(
 ) -> None:
     """Unlearn data from a finished run.
 
-    Examples: [bold]dfl-unlearn unlearn demo --peer 3 --fraction 0.1[/bold],
+    Examples: [bold]dfl-unlearn unlearn demo --ids 17,230[/bold],
+    [bold]dfl-unlearn unlearn demo --peer 3 --fraction 0.1[/bold],
     [bold]dfl-unlearn unlearn demo --peer 5 --all --protocol retrain[/bold],
     [bold]dfl-unlearn unlearn demo --peer 3 --indices 0,4 epsilon=0.5 --commit[/bold].
     """
@@ -152,10 +176,11 @@ def unlearn(
         unlearners.get(protocol), fields, protocol
     )
     ways = (indices, fraction, whole, class_id, request_file, leave)
-    requests = parse_requests(peer, *ways)  # validate before loading the run
+    parse = partial(parse_requests, label=label, ids=ids, ids_file=ids_file)
+    requests = parse(peer, *ways)  # validate before loading the run
     trained = load_run(find_run_folder(run_name))
     if peer is not None:
-        requests = parse_requests(_parse_peer(peer, trained.topology.labels), *ways)
+        requests = parse(_parse_peer(peer, trained.topology.labels), *ways)
     folder = trained.folder
     done: list[dict[str, Any]] = []
     last: Outcome | None = None
@@ -179,6 +204,7 @@ def unlearn(
                 print_outcome(outcome, table)  # show it before the commit raises
             if commit:
                 trained = commit_outcome(outcome)
+            if commit and not outcome.request.is_nothing:
                 outcome = replace(outcome, certificate=kept_certificate(outcome))
             print_outcome(outcome, table)
             last = outcome
@@ -225,11 +251,19 @@ def parse_requests(
     class_id: int | None,
     file: Path | None,
     leave: bool = False,
+    *,
+    label: str | None = None,
+    ids: str | None = None,
+    ids_file: Path | None = None,
 ) -> "list[ForgetRequest]":
     """Return the request described by the options, or all requests in a file."""
     from dfl_unlearn.data.forget import ForgetRequest
+    from dfl_unlearn.data.formats.id_list import parse_ids, read_ids
 
     ways = {
+        "--ids": ids is not None,
+        "--ids-file": ids_file is not None,
+        "--label": label is not None,
         "--request": file is not None,
         "--class": class_id is not None,
         "--indices": indices is not None,
@@ -240,8 +274,9 @@ def parse_requests(
     chosen = [name for name, given in ways.items() if given]
     if not chosen:
         raise MissingInputError(
-            "request: specify what to forget: --peer I with --indices, --fraction or "
-            "--all; --class C, optionally with --peer I; or --request FILE.toml"
+            "request: specify what to forget: --ids A,B or --ids-file FILE; --peer I "
+            "with --indices, --fraction or --all; --label L or --class C, optionally "
+            "with --peer I; or --request FILE.toml"
         )
     if len(chosen) > 1:
         raise InvalidArgumentError(
@@ -256,6 +291,15 @@ def parse_requests(
             "request: --request takes no --peer, got "
             f"{strip_control_chars(str(peer))}; set peer or peers in the file"
         )
+    if ids is not None or ids_file is not None:
+        if peer is not None:
+            raise InvalidArgumentError(
+                f"request: {chosen[0]} takes no --peer, got "
+                f"{strip_control_chars(str(peer))}; leave it out, since records are "
+                "forgotten at all peers"
+            )
+        named = read_ids(ids_file) if ids_file else parse_ids(ids or "", "--ids")
+        return [ForgetRequest.records(named)]
     if file is not None:
         from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
         from dfl_unlearn._core.files.config_file import read_config_file
@@ -268,8 +312,9 @@ def parse_requests(
         return list(
             parse_dataclass_strict(RequestList, content, file.name, forms=forms).forget
         )
-    if class_id is not None:
-        return [ForgetRequest.class_(class_id, None if peer is None else [peer])]
+    if class_id is not None or label is not None:
+        owners = None if peer is None else [peer]
+        return [ForgetRequest.class_(class_id, owners, label=label)]
     assert peer is not None
     if whole or leave:
         return [ForgetRequest.whole_peer(peer, departure="leave" if leave else "relay")]

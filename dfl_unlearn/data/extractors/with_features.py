@@ -35,6 +35,7 @@ from dfl_unlearn.data.extractors.torch_modules import (
 from dfl_unlearn.data.fitted_transform import FittedTransform, inputs_digest
 from dfl_unlearn.data.formats.document_bytes_and_dates import texts_to_padded_bytes
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.source_row_positions import with_checksums
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
 
 _TRIGGERED = 2000  # test images to trigger; as many as ``attack-success`` uses
@@ -89,7 +90,7 @@ def replace_with_features(
     assumption = extractor_assumption(extractor, options.saw, data.oldest)
     if public is not None:
         assumption = _assume_public_centring(assumption, "user-supplied samples")
-    elif centre is not None and _test_set_may_be_private(data):
+    elif centre is not None and data.test_set_may_be_private:
         assumption = _assume_public_centring(
             assumption, "test samples that may be the peers'"
         )
@@ -132,6 +133,7 @@ def replace_with_features(
         feature_map=None if recipe else _feature_map_hash(resolved, own, given),
         texts=False,
         transform=fitted,
+        records=with_checksums(data),
     )
 
 
@@ -188,7 +190,7 @@ def _inputs_for_centring(
             "give some that belong to no peer, or omit centre and whiten"
         )
     usual = (
-        options.centre is None and len(data.test) and not _test_set_may_be_private(data)
+        options.centre is None and len(data.test) and not data.test_set_may_be_private
     )
     return data.test.inputs if asked or usual else None
 
@@ -212,11 +214,6 @@ def _convert_public_inputs(data: PeerData, public: Any) -> Tensor:
         f"public: must be {needed}, got {validate.safe_repr(public)}; give inputs like "
         "the peers', without labels"
     )
-
-
-def _test_set_may_be_private(data: PeerData) -> bool:
-    """Return whether test samples may belong to a peer, and so be forgotten."""
-    return data.own_tests is not None or data.peer_names is not None
 
 
 def _check_disjoint_from_peers(data: PeerData, rows: Tensor, *, tests: bool) -> None:

@@ -1,5 +1,6 @@
 """A custom dataset from a file of plain arrays."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from dfl_unlearn._core.files.array_file import read_arrays
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets, held_out
 from dfl_unlearn.data.labels import encode_labels, implied_num_classes, unique_labels
+from dfl_unlearn.data.source_records import SourceRecords
 from dfl_unlearn.errors import DataError, InputFileError
 
 _TRAIN, _TEST = ("inputs", "labels"), ("test_inputs", "test_labels")
@@ -95,17 +97,26 @@ def arrays(
         TensorBatch(batch.inputs, classes)
         for batch, classes in zip(batches, numbers, strict=True)
     )
+    source = f"the file {Path(file).name}"
+    records = SourceRecords.in_order(source, len(labels), len(tested))
+    if test is not None:
+        records = replace(
+            records,
+            train_origin=np.flatnonzero(~test),
+            test_origin=np.flatnonzero(test),
+        )
     return Dataset(
         train=train,
         test=tested,
         num_classes=known.count,
         classes=known.values,
         name="arrays",
-        source=f"the file {Path(file).name}",
+        source=source,
         feature_bound=feature_bound,
         norm_bound=norm_bound,
         labels_counted=known.found or highest is not None,
         held_out=test,
+        records=records,
     )
 
 

@@ -11,12 +11,21 @@ from dfl_unlearn.data.formats.tensor_conversion import (
 )
 from dfl_unlearn.errors import DataError
 
+EMPTY_ROWS = "dfl_unlearn.empty_rows"
+"""Key in a table's ``attrs`` of the positions of a CSV file's rows of separators."""
+
 _NUMBERS = ("boolean", "decimal", "integer", "floating", "mixed-integer-float")
 
 
 def folded(name: str) -> str:
     """Return a column's name without differences in case, padding or Unicode form."""
     return unicodedata.normalize("NFKC", name).strip().casefold()
+
+
+def describe_row(part: tuple[str, Any], row: int) -> str:
+    """Describe a row of a named table for a message, using the table's index."""
+    place, index = part[0], part[1].index
+    return f"{place}, {index.name or 'row'} {validate.safe_repr(index.tolist()[row])}"
 
 
 def with_string_names(frame: Any, place: str) -> Any:

@@ -50,6 +50,19 @@ def cast_numbers(cells: Any) -> Any:
     return None
 
 
+def are_hexadecimal_codes(cells: Any, *, prefixed: bool) -> bool:
+    """Return whether cells that parse as numbers are codes such as 0x1F or 0012, 1E34.
+
+    ``prefixed`` tells whether the file contains ``0x`` at all.
+    """
+    if prefixed and matches(cells, "^[+-]?0[xX][0-9a-fA-F]+$").any():
+        return True
+    if len(set(pc.min_max(pc.binary_length(cells)).as_py().values())) > 1:
+        return False
+    digits, powers = matches(cells, r"^\d+$"), matches(cells, r"^\d+[eE]\d+$")
+    return bool(digits.any() and powers.any())
+
+
 def matches(cells: Any, pattern: str) -> NDArray[np.bool_]:
     """Return a mask of the cells that match a regular expression."""
     return np.asarray(pc.match_substring_regex(cells, pattern).fill_null(False))

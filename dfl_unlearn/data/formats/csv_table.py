@@ -25,8 +25,10 @@ from pyarrow import csv as arrow_csv
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES
-from dfl_unlearn.data.formats.column_names_and_types import folded
+from dfl_unlearn.data.formats.column_names_and_types import EMPTY_ROWS, folded
+from dfl_unlearn.data.formats.csv_header import Record, first_row, row_kind
 from dfl_unlearn.data.formats.csv_numbers import (
+    are_hexadecimal_codes,
     cast_numbers,
     infer_decimal_mark,
     matches,
@@ -50,19 +52,24 @@ def read_csv(
     texts: Collection[str] = (),
     others: bool = True,
     legacy: bool = False,
+    legacy_cells: bool = False,
 ) -> Any:
     """Read a CSV file into a DataFrame indexed by line number; empty cells are NA.
 
     The file is in UTF-8 or the encoding of its byte order mark. Its header must contain
-    ``columns``, ignoring case; they identify the header row and the separator.
-    ``decimal=None`` infers the decimal mark. The columns ``texts`` stay as written, and
-    so do all but ``columns`` unless the ``others`` are used. The rest become numbers or
-    booleans if they hold such. ``legacy`` is as in the dataset ``table``.
+    ``columns``, ignoring case; they identify the header row and the separator. If all
+    are numbers, the file may have no header. ``decimal=None`` infers the decimal mark.
+    The columns ``texts`` stay as written, and so do all but ``columns`` unless the
+    ``others`` are used. The rest become numbers or booleans if they hold such.
+    ``legacy`` and ``legacy_cells`` are as in the dataset ``table``.
+
+    Empty rows are left out. Like pandas, ``EMPTY_ROWS`` counts those with a separator.
     """
     where = validate.strip_control_chars(str(path))
     if decimal is not None:
         validate.one_of((".", ","), decimal=decimal)
-    body, separator, names, above = _split_header(Path(path), columns, where)
+    numbered = not legacy_cells and all(re.fullmatch("[0-9]{1,9}", x) for x in columns)
+    body, separator, names, above = _split_header(Path(path), columns, where, numbered)
     *cells, surplus = _read_cells(body, separator, len(names), where)
     lines = above + _line_numbers_of_records(body, separator, len(surplus))
     if (more := np.asarray(surplus.is_valid())).any():
@@ -83,6 +90,9 @@ def read_csv(
             f"{where}:{above}: columns must have different names, got "
             f"{validate.safe_repr(taken[taken.duplicated()][0])} twice; rename one"
         )
+    if not legacy_cells:
+        prefixed = "0x" in body or "0X" in body
+        kept |= {k for k in used if are_hexadecimal_codes(cells[k], prefixed=prefixed)}
     found = _convert_columns(
         {names[k] or f"\0{k}": cells[k] for k in used if k not in kept},
         [each for k, each in enumerate(cells) if k not in used],
@@ -100,7 +110,12 @@ def read_csv(
         typed = _parse_rows(body, separator, len(names), where, decimal=usual)[used]
         plain = decimal in (None, usual), separator == "," or decimal is not None
         frame = with_legacy_types(frame, written, typed, filled, *plain)
-    return frame[filled].rename_axis("line")
+    frame, counted = frame[filled].rename_axis("line"), filled.copy()
+    if len(gaps := np.flatnonzero(~filled[: np.flatnonzero(filled)[-1]])):
+        texts = body.split("\n")
+        counted[gaps] = [separator in texts[line - above - 1] for line in lines[gaps]]
+        frame.attrs[EMPTY_ROWS] = tuple(np.flatnonzero(~filled[counted]).tolist())
+    return frame
 
 
 def _positions(wanted: Collection[str], names: list[str]) -> set[int]:
@@ -110,7 +125,7 @@ def _positions(wanted: Collection[str], names: list[str]) -> set[int]:
 
 
 def _split_header(
-    path: Path, columns: Sequence[str], where: str
+    path: Path, columns: Sequence[str], where: str, numbered: bool
 ) -> tuple[str, str, list[str], int]:
     """Return the text below the header, the separator, the names and their line."""
     data = read_utf8(
@@ -123,8 +138,9 @@ def _split_header(
         marks, text = [stated[1]], "\n" + text[stated.end() :]  # keeps line numbers
     wanted = set(map(folded, columns))
     found: list[tuple[str, list[str], int]] = []
-    widest: list[str] = []
+    heads: dict[str, list[Record]] = {}
     for mark in marks:
+        heads[mark] = []
         head = io.StringIO(text[:_HEAD_LETTERS])
         reader = csv.reader(head, delimiter=mark, skipinitialspace=True)
         with suppress(csv.Error):  # an unclosed quote; another separator may work
@@ -132,13 +148,27 @@ def _split_header(
                 names = [cell.strip() for cell in cells]
                 if wanted <= set(map(folded, names)):
                     found.append((mark, names, reader.line_num))
-                widest = max(widest, names, key=len)
+                heads[mark].append((names, reader.line_num))
+    widest = max((x for head in heads.values() for x, _ in head), key=len, default=[])
+    if numbered and widest:
+        mark = max(heads, key=lambda mark: sum(len(x) for x, _ in heads[mark]))
+        records, first = heads[mark], first_row(heads[mark])
+        found = [
+            (mark, names, line)
+            for k, (names, line) in enumerate(records)
+            if wanted <= set(map(folded, names))
+            and all(len(x) < len(names) or not x[-1] for x, _ in records[first:k])
+            and row_kind(names, records[k + 1 :], columns) == "header"
+        ][:1]
+        widest, line = records[first][0], records[first - 1][1] if first else 0
+        if not found and row_kind(widest, records[first + 1 :], columns) == "data":
+            found = [(mark, list(map(str, range(len(widest)))), line)]
     if not found:
         raise DataError(
             f"{where}: must have a row with the column names "
             f"{validate.safe_repr(list(columns))}, got {validate.safe_repr(widest)}; "
-            "give a column's name as the file has it; without a header, pass "
-            "pandas.read_csv(file, header=None) and name columns by number"
+            "give a column's name as the file has it; without a header, give all "
+            "columns by number, or pass pandas.read_csv(file, header=None)"
         )
     # A title may contain the same names, so take the first of the widest rows.
     mark, names, line = max(found, key=lambda entry: len(entry[1]))

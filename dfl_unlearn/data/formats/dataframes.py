@@ -12,8 +12,10 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.datasets import Dataset, held_out
+from dfl_unlearn.data.datasets import Dataset, held_out, held_out_by_record
 from dfl_unlearn.data.formats.column_names_and_types import (
+    EMPTY_ROWS,
+    describe_row,
     folded,
     with_numeric_types,
     with_string_names,
@@ -26,6 +28,12 @@ from dfl_unlearn.data.formats.one_hot_and_column_statistics import (
     fit_statistics,
     plan_inputs,
 )
+from dfl_unlearn.data.formats.table_records import (
+    category_checksums,
+    record_numbers,
+    row_ids,
+    table_records,
+)
 from dfl_unlearn.data.formats.tensor_conversion import as_labels, frame_to_tensor
 from dfl_unlearn.data.labels import (
     LabelEncoding,
@@ -34,6 +42,8 @@ from dfl_unlearn.data.labels import (
     reject_regression_like_labels,
     warn_similar_names,
 )
+from dfl_unlearn.data.sample_checksums import combined, of_labels, of_numbers, of_texts
+from dfl_unlearn.data.source_records import Index
 from dfl_unlearn.data.table_preprocessing import Statistics, TablePreprocessing
 from dfl_unlearn.errors import DataError
 
@@ -54,6 +64,7 @@ class ColumnRoles:
         one_hot: String columns to one-hot encode; True selects all of them.
         text: Documents to use as inputs instead of ``features``.
         date: The creation date of each row.
+        id: The record that each row belongs to.
     """
 
     label: str | Sequence[str]
@@ -62,6 +73,7 @@ class ColumnRoles:
     one_hot: bool | Sequence[str] = False
     text: str | None = None
     date: str | None = None
+    id: str | None = None
 
     @property
     def labels(self) -> list[str]:
@@ -81,6 +93,7 @@ def dataset_from_dataframes(
     test_share: float = 0.2,
     feature_bound: float | None = None,
     legacy: bool = False,
+    legacy_cells: bool = False,
     name: str = "table",
     source: str = "a table",
 ) -> Dataset:
@@ -91,17 +104,21 @@ def dataset_from_dataframes(
     """
     validate.one_of(("refuse", "drop", "impute"), missing=missing)
     validate.number(test_share=test_share, at_least=0, below=1)
-    frames = {"the table": _normalize_frame(train, "the table")}
+    frames, filled = {}, {}
+    frames["the table"], filled["the table"] = _normalize_frame(train, "the table")
     if test is not None:
-        frames["test"] = _normalize_frame(test, "test")
+        frames["test"], filled["test"] = _normalize_frame(test, "test")
     columns, features = _resolve_columns(frames["the table"], columns)
-    frames = {
-        place: _select_complete_rows(frame, columns, features, missing, place)
-        for place, frame in frames.items()
-    }
+    ids, complete = [], []
+    for place, frame in frames.items():
+        ids.append(row_ids(place, frame, columns.id, filled[place]))
+        frames[place], rows = _select_complete_rows(
+            frame, columns, features, missing, place
+        )
+        complete.append(filled[place][rows])
     if not legacy:
-        coded = () if isinstance(columns.one_hot, bool) else columns.one_hot
-        plain = [] if columns.text else [x for x in features if x not in coded]
+        chosen = () if isinstance(columns.one_hot, bool) else columns.one_hot
+        plain = [] if columns.text else [x for x in features if x not in chosen]
         frames = {
             place: with_numeric_types(frame, [*plain, *columns.labels])
             for place, frame in frames.items()
@@ -110,13 +127,23 @@ def dataset_from_dataframes(
             _reject_totals_and_infinities(part, [*plain, *columns.labels])
     labels, known = _encode_label_columns(frames, columns, num_classes, classes)
     owners, names = _row_owners(frames, columns.peer)
+    parts_of_rows = [
+        [of_labels(each, known.values)]
+        + ([] if named is None else [of_texts(named[rows])])
+        + ([] if owner is None else [of_texts([*(names or ()), ""])[owner]])
+        for each, named, rows, owner in zip(labels, ids, complete, owners, strict=True)
+    ]
     gone = None
     if test is None:
         strata = owners[0]
         if strata is None:
             by_class = known.count and labels[0].ndim == 1
             strata = labels[0].numpy() if by_class else np.zeros(len(labels[0]), int)
-        gone = held_out(strata, name, test_share)
+        if ids[0] is None:
+            gone = held_out(strata, name, test_share)
+        else:
+            record = record_numbers(ids[0][complete[0]])
+            gone = held_out_by_record(strata, record, name, test_share)
         owners = [o if o is None else o[rows] for o in owners for rows in (~gone, gone)]
     if not legacy:
         _warn_about_peers_without_tests(owners[1], names)
@@ -129,7 +156,9 @@ def dataset_from_dataframes(
     fitted = TablePreprocessing(statistics={}, source="none")
     condition, oldest, labels = None, None, split(labels)
     if columns.text is None:
-        meaning, condition = plan_inputs([*frames.values()], features, columns.one_hot)
+        meaning, condition = plan_inputs(
+            [*frames.values()], features, columns.one_hot, dates=legacy or legacy_cells
+        )
         fitted = replace(
             fitted,
             inputs=meaning,
@@ -137,6 +166,11 @@ def dataset_from_dataframes(
             impute=missing == "impute",
         )
         parts = [fitted.encoded(place, frame) for place, frame in frames.items()]
+        coded = [name for name in features if name not in fitted.numeric]
+        cells = [
+            [of_numbers(part[1].numpy()), *category_checksums(frame, coded)]
+            for part, frame in zip(parts, frames.values(), strict=True)
+        ]
         inputs, numbers = map(split, zip(*parts, strict=True))
         trained, tested = map(TensorBatch, numbers, labels)
         fitted = fit_statistics(
@@ -152,6 +186,8 @@ def dataset_from_dataframes(
         )
         inputs = split(texts.split([len(frame) for frame in frames.values()]))
         batches = list(map(TensorBatch, inputs, labels))
+        cells = [category_checksums(x, [columns.text]) for x in frames.values()]
+    checksums = [combined(*a, *b) for a, b in zip(cells, parts_of_rows, strict=True)]
     if columns.date is not None:
         oldest = earliest_date(frames["the table"][columns.date], "date")
     return Dataset(
@@ -171,6 +207,15 @@ def dataset_from_dataframes(
         oldest=oldest,
         held_out=gone,
         preprocessing=None if legacy else fitted,
+        records=table_records(
+            train,
+            filled["the table"],
+            complete,
+            gone,
+            id_column=columns.id,
+            ids=ids,
+            checksums=checksums,
+        ),
     )
 
 
@@ -181,7 +226,7 @@ def _reject_totals_and_infinities(part: tuple[str, Any], names: list[str]) -> No
         values = numeric[name].to_numpy(np.float64, na_value=0.0)
         if (infinite := np.isinf(values)).any():
             raise DataError(
-                f"{_describe_row(part, int(infinite.argmax()))}: column "
+                f"{describe_row(part, int(infinite.argmax()))}: column "
                 f"{validate.safe_repr(name)} must be finite, got "
                 f"{values[infinite][0]}; correct the cell, or leave it empty"
             )
@@ -189,7 +234,7 @@ def _reject_totals_and_infinities(part: tuple[str, Any], names: list[str]) -> No
             totals += bool(values[-1] and np.isclose(values[:-1].sum(), values[-1]))
     if totals >= max(2, numeric.shape[1] / 2):
         raise DataError(
-            f"{_describe_row(part, -1)}: must be a sample, got the totals of the rows "
+            f"{describe_row(part, -1)}: must be a sample, got the totals of the rows "
             "above; delete this row"
         )
 
@@ -211,7 +256,7 @@ def _encode_label_columns(
         ],
         num_classes=num_classes,
         classes=classes,
-        record=lambda part, row: _describe_row(list(frames.items())[part], row),
+        record=lambda part, row: describe_row(list(frames.items())[part], row),
         trained=1,
     )
     if known.found and known.values is None:
@@ -240,14 +285,19 @@ def _warn_about_peers_without_tests(
         )
 
 
-def _normalize_frame(frame: Any, place: str) -> Any:
-    """Return a DataFrame with string column names and without a saved index column."""
+def _normalize_frame(frame: Any, place: str) -> tuple[Any, Index]:
+    """Return a DataFrame with string column names, and the positions of its rows.
+
+    A saved index column is left out.
+    """
     frame = with_string_names(frame, place)
+    empty = list(frame.attrs.get(EMPTY_ROWS, ()))
+    positions = np.delete(np.arange(len(frame) + len(empty)), empty)
     first = frame.columns[0] if frame.shape[1] else ""
     if first.startswith(("Unnamed: ", "\0")) and _is_index_column(frame[first]):
         _LOG.info("%s: the first column numbers the rows and is left out", place)
         frame = frame.drop(columns=first)
-    return frame
+    return frame, positions
 
 
 def _is_index_column(column: Any) -> bool:
@@ -275,6 +325,7 @@ def _resolve_columns(frame: Any, columns: ColumnRoles) -> tuple[ColumnRoles, lis
     peer = None if columns.peer is None else found(columns.peer, "peer")
     text = None if columns.text is None else found(columns.text, "text")
     date = None if columns.date is None else found(columns.date, "date")
+    named = None if columns.id is None else found(columns.id, "id")
     if text is not None and (columns.features is not None or columns.one_hot):
         raise DataError(
             f"text: must be the only input, got {validate.safe_repr(text)} together "
@@ -284,12 +335,13 @@ def _resolve_columns(frame: Any, columns: ColumnRoles) -> tuple[ColumnRoles, lis
     if isinstance(chosen, str):
         chosen = [chosen]
     if chosen is None:
-        names = [str(n) for n in frame.columns if n not in (*labels, peer, date)]
+        others = peer, date, named
+        names = [str(n) for n in frame.columns if n not in (*labels, *others)]
         for name in names:
             if len(frame) >= _FEW and _is_index_column(frame[name]):
                 _LOG.warning(
                     "column %s only numbers the rows but is used as a feature; leave "
-                    "it out with features=[...]",
+                    "it out with features=[...], or name the records by it with id=",
                     validate.safe_repr(name),
                 )
     else:
@@ -304,20 +356,36 @@ def _resolve_columns(frame: Any, columns: ColumnRoles) -> tuple[ColumnRoles, lis
     if not isinstance(one_hot, bool):
         one_hot = [one_hot] if isinstance(one_hot, str) else one_hot
         one_hot = [found(name, "one_hot") for name in one_hot]
+    if named is not None and named == peer:
+        raise DataError(
+            f"id: must differ from peer, got {validate.safe_repr(named)} for both; a "
+            "run keeps its peers' names even after erasure: leave id out and forget "
+            "with ForgetRequest.whole_peer(name), or number the peers in a new column"
+        )
+    if named in (*labels, *names, *(() if isinstance(one_hot, bool) else one_hot)):
+        raise DataError(
+            f"id: must be neither a label nor an input, got {validate.safe_repr(named)}"
+            "; remove it from label, features, one_hot and text"
+        )
     known = ColumnRoles(
-        label=labels, peer=peer, features=names, one_hot=one_hot, text=text, date=date
+        label=labels,
+        peer=peer,
+        features=names,
+        one_hot=one_hot,
+        text=text,
+        date=date,
+        id=named,
     )
     return known, names
 
 
 def _select_complete_rows(
     frame: Any, columns: ColumnRoles, inputs: list[str], missing: str, place: str
-) -> Any:
-    """Select the used columns, and drop or reject rows with empty cells."""
+) -> tuple[Any, Index]:
+    """Return the used columns and the positions of the rows without empty cells."""
     peer = [columns.peer] if columns.peer in frame.columns else []
     needed = [*inputs, *columns.labels, *peer]
-    if columns.date in frame.columns and columns.date not in needed:
-        needed.append(columns.date)
+    needed += [name for name in (columns.date, columns.id) if name in frame.columns]
     absent = [name for name in needed if name not in frame.columns]
     if absent:
         raise DataError(
@@ -334,7 +402,7 @@ def _select_complete_rows(
         row = int(np.argmax(rows))
         name = frame.columns[int(np.argmax(empty.iloc[row].to_numpy()))]
         raise DataError(
-            f"{_describe_row((place, frame), row)}: column {validate.safe_repr(name)} "
+            f"{describe_row((place, frame), row)}: column {validate.safe_repr(name)} "
             f"is empty (so are cells in {int(rows.sum())} rows); fill it, exclude the "
             "column with features=[...], drop the rows with missing='drop', or fill "
             "features with their means by missing='impute'"
@@ -359,13 +427,7 @@ def _select_complete_rows(
                         sorted(validate.safe_repr(_to_peer_name(x)) for x in lost)
                     ),
                 )
-    return frame[~rows]
-
-
-def _describe_row(part: tuple[str, Any], row: int) -> str:
-    """Describe a row for a message, using the table's index."""
-    place, index = part[0], part[1].index
-    return f"{place}, {index.name or 'row'} {validate.safe_repr(index.tolist()[row])}"
+    return frame[~rows], np.flatnonzero(~rows)
 
 
 def _row_owners(

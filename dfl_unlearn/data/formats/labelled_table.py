@@ -12,7 +12,11 @@ from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.formats.column_names_and_types import folded
 from dfl_unlearn.data.formats.dataframes import ColumnRoles, dataset_from_dataframes
 from dfl_unlearn.data.formats.parquet_table import read_parquet
-from dfl_unlearn.data.labels import inferred_task_assumption, targets_could_be_classes
+from dfl_unlearn.data.labels import (
+    are_names,
+    inferred_task_assumption,
+    targets_could_be_classes,
+)
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedFormatError
 
 _CSV = (".csv", ".tsv", ".txt", ".data", ".tab")
@@ -24,6 +28,7 @@ def table(
     file: str | Path,
     label: str | tuple[str, ...],
     peer: str | None = None,
+    id: str | None = None,
     test: str | Path | None = None,
     features: tuple[str, ...] | None = None,
     one_hot: bool | tuple[str, ...] = False,
@@ -31,25 +36,30 @@ def table(
     statistics: Literal["test", "train", "none"]
     | dict[str, tuple[float, float]] = "test",
     num_classes: int | None = None,
-    classes: tuple[str, ...] | tuple[int, ...] | None = None,
+    classes: tuple[str | int, ...] | None = None,
     test_share: float = 0.2,
     decimal: str | None = None,
     feature_bound: float | None = None,
     text: str | None = None,
     date: str | None = None,
     legacy: bool = False,
+    legacy_cells: bool = False,
 ) -> Dataset:
     """A custom CSV or Parquet table with a named label column.
 
     Args:
-        file: The table. A CSV file may use any separator and decimal mark. A
-            folder is a partitioned Parquet table.
+        file: The table. A CSV file may use any separator and decimal mark; without a
+            header, its columns are numbered from 0. A folder is a partitioned Parquet
+            table.
         label: Label column. Strings and integers are classes; other numbers are
             regression targets. Several columns give several targets per row.
         peer: Column with the owner of each row; each peer then gets its own rows.
+        id: Column that names each row's record, for ``ForgetRequest.records``. It is
+            read as text and is no input. Rows with one id are held out together.
         test: A second table, which no peer trains on.
         features: Input columns; None selects all other columns.
-        one_hot: String columns to one-hot encode; True selects all of them.
+        one_hot: String columns to one-hot encode; True selects all of them, but
+            rejects a column of many different dates.
         missing: Whether rows with an empty cell raise an error or are dropped.
             ``impute`` gives a feature its mean under ``statistics``, or no category,
             and drops only rows that lack another cell.
@@ -62,7 +72,8 @@ def table(
         num_classes: Number of classes, or 0 for regression; None infers it.
         classes: The labels in class order; None sorts them.
         test_share: Without ``test``, the fraction in [0, 1) to hold out from each
-            class, or from each peer if ``peer`` is given. The split is deterministic.
+            class, or from each peer if ``peer`` is given. With ``id`` it is a fraction
+            of the records. The split is deterministic.
         decimal: Decimal mark of a CSV file, ``.`` or ``,``; None infers it.
         feature_bound: Public bound on the absolute value of every feature, or None.
         text: Column of documents to use as inputs instead of ``features``. They require
@@ -70,12 +81,21 @@ def table(
         date: Column with each row's creation date, e.g. ``2025-03-31``; not an input.
         legacy: Whether to read the table as earlier versions did, which their stored
             runs need: unscaled, and with each column's type guessed from its cells.
+        legacy_cells: Whether to read cells as version 0.2.0 did, which its stored runs
+            need: hexadecimal codes as numbers, dates as categories, and the first row
+            that contains the columns' names or numbers as the header.
 
     Returns:
         The dataset; inputs ``(R, F)`` float32, or documents as bytes.
     """
     columns = ColumnRoles(
-        label=label, peer=peer, features=features, one_hot=one_hot, text=text, date=date
+        label=label,
+        peer=peer,
+        features=features,
+        one_hot=one_hot,
+        text=text,
+        date=date,
+        id=id,
     )
     validate.of_type((str, Path), file=file)
     return _build(
@@ -90,6 +110,7 @@ def table(
         test_share=test_share,
         feature_bound=feature_bound,
         legacy=legacy,
+        legacy_cells=legacy_cells,
         source=f"the file {validate.strip_control_chars(Path(file).name)}",
     )
 
@@ -144,7 +165,8 @@ def _build(
     **options: Any,
 ) -> Dataset:
     """Read the tables that are paths, and convert both into a dataset."""
-    how = {key: options[key] for key in ("classes", "legacy") if key in options}
+    keys = "classes", "legacy", "legacy_cells"
+    how = {key: options[key] for key in keys if key in options}
     train, test = (
         read_table(each, columns, decimal=decimal, test=k > 0, **how)
         if isinstance(each, str | Path)
@@ -182,6 +204,7 @@ def read_table(
     test: bool = False,
     classes: Sequence[Any] | None = None,
     legacy: bool = False,
+    legacy_cells: bool = False,
 ) -> Any:
     """Read a CSV or Parquet table into a DataFrame indexed by line or row number."""
     validate.of_type((str, Path), file=path)
@@ -189,8 +212,9 @@ def read_table(
     kind = path.suffix.lower()
     coded = [] if isinstance(columns.one_hot, bool) else _listed(columns.one_hot)
     texts = [*_listed(columns.peer), *_listed(columns.text), *_listed(columns.date)]
+    texts += _listed(columns.id)
     if kind in (".parquet", ".pq") or path.is_dir():
-        return read_parquet(path, texts=texts)
+        return read_parquet(path, texts=texts, legacy_cells=legacy or legacy_cells)
     if kind not in _CSV:
         raise UnsupportedFormatError(
             f"{validate.strip_control_chars(str(path))}: must be a CSV or Parquet "
@@ -200,12 +224,17 @@ def read_table(
     from dfl_unlearn.data.formats.csv_table import read_csv
 
     needed = [*columns.labels, *_listed(columns.features), *_listed(columns.text)]
-    needed += [] if test else _listed(columns.peer)
+    needed += [] if test else [*_listed(columns.peer), *_listed(columns.id)]
     read = partial(read_csv, path, columns=needed, decimal=decimal)
     if legacy:
-        return read(legacy=True)
-    read = partial(read, others=columns.features is None and columns.text is None)
-    if classes is not None and any(isinstance(name, str) for name in classes):
+        if columns.id is not None:
+            raise InvalidArgumentError(
+                "legacy: must be False with an id column, got True; leave it out"
+            )
+        return read(legacy=True, legacy_cells=True)
+    others = columns.features is None and columns.text is None
+    read = partial(read, others=others, legacy_cells=legacy_cells)
+    if classes is not None and are_names(classes):
         frame = read(texts=[*texts, *coded, *columns.labels])
         label = [x for x in frame if folded(x) == folded(columns.labels[0])]
         if frame[label].isin(list(classes)).any(axis=None):  # else they name 0..C-1

@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -311,7 +311,8 @@ def _read_tables(
                 f"32, 32), got {shape}; read other tables with image-parquet"
             )
     words = f"Parquet tables of images ({describe_encodings(train, test)})"
-    return _colour_dataset(images, train.batch, test.batch, words)
+    dataset = _colour_dataset(images, train.batch, test.batch, words)
+    return replace(dataset, records=train.records(images.name, len(test.batch)))
 
 
 def _colour_dataset(

@@ -2,7 +2,8 @@
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -28,12 +29,28 @@ _LOG = logging.getLogger(__name__)
 
 _FEW = 20  # up to this many categories are never suspicious
 _FAR = 10  # root mean square of a column that the default learning rate cannot take
+_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+_DATE = re.compile(
+    r"([a-z]{3,9},? )?("  # a weekday
+    r"(\d{4}|\d\d?)([-/.]) ?\d\d?\4 ?(\d{4}|\d\d?)([ T,]|$)"
+    r"|(1[89]|20)\d\d[-/](0[1-9]|1[0-2])$"
+    rf"|\d\d?(st|nd|rd|th|\.)?[- ]?{_MONTH}\b|{_MONTH}[-. ]+\d"
+    r"|\d\d?:\d\d|-?\d+ days?\b)",
+    re.IGNORECASE,
+)
 
 
 def plan_inputs(
-    frames: Sequence[Any], names: Sequence[str], one_hot: bool | Sequence[str]
+    frames: Sequence[Any],
+    names: Sequence[str],
+    one_hot: bool | Sequence[str],
+    *,
+    dates: bool = False,
 ) -> tuple[tuple[Input, ...], Assumption | None]:
-    """Return the meaning of each input, and what one-hot encoding assumes."""
+    """Return the meaning of each input, and what one-hot encoding assumes.
+
+    ``one_hot=True`` takes a column of many different dates only with ``dates``.
+    """
     from pandas.api import types
 
     first = frames[0]
@@ -51,6 +68,8 @@ def plan_inputs(
             inputs.append((name, None))
             continue
         held = {x for f in frames for x in f[name].dropna().astype(str).unique()}
+        if one_hot is True and not dates and len(held) > _FEW and _mostly_dates(held):
+            raise DataError(_not_numbers_message(first[name]))
         _check_categories(name, held, sum(map(len, frames)), named=one_hot is not True)
         inputs += [(name, value) for value in sorted(held, key=natural_sort_key)]
     condition = Assumption(
@@ -72,10 +91,21 @@ def _mostly_numbers(values: Any) -> bool:
     return bool(2 * like.sum() > len(like))
 
 
+def _mostly_dates(values: Collection[str]) -> bool:
+    """Return whether most of some strings are dates, times or durations."""
+    return 2 * sum(bool(_DATE.match(x.strip())) for x in values) > len(values)
+
+
 def _not_numbers_message(column: Any) -> str:
     name, held = validate.safe_repr(column.name), column.dropna().astype(str).unique()
     remedy = f"encode it with one_hot=[{name}]"
-    if _mostly_numbers(held):
+    if _mostly_dates(held):
+        remedy = (
+            f"name it as date={name}, which is no input, convert its {len(held):,} "
+            "dates to numbers such as days since the first, make each a category with "
+            f"one_hot=[{name}]"
+        )
+    elif _mostly_numbers(held):
         remedy = f"convert it to plain numbers without units, {remedy}"
     got = validate.safe_repr(str(held[0])) if len(held) else "empty cells"
     return (

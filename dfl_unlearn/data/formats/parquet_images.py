@@ -24,6 +24,7 @@ from dfl_unlearn.data.formats.search_path_and_subsets import (
     search_folders,
 )
 from dfl_unlearn.data.labels import LabelEncoding, encode_subset_labels
+from dfl_unlearn.data.source_records import SourceRecords
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,
@@ -54,12 +55,21 @@ class ImageTable:
         classes: One more than the largest label of the full table, even for a subset.
         present: The distinct labels of the full table, ascending.
         formats: The image encodings found, e.g. ``("PNG",)``.
+        origin: The position of each image in the full table.
+        rows: The size of the full table.
     """
 
     batch: TensorBatch
     classes: int
     present: NDArray[np.int64]
     formats: tuple[str, ...]
+    origin: NDArray[np.int64]
+    rows: int
+
+    def records(self, name: str, tests: int) -> SourceRecords:
+        """Return the records of a dataset that trains on this table."""
+        whole = SourceRecords.in_order(f"the training set of {name}", self.rows, tests)
+        return whole.taking(self.origin, np.arange(tests))
 
 
 @datasets.register("image-parquet")
@@ -162,6 +172,7 @@ def image_parquet(
         source=f"images ({describe_encodings(first, second)}) from "
         f"{validate.strip_control_chars(names)}",
         labels_counted=known.found,
+        records=first.records("image-parquet", len(second.batch)),
     )
 
 
@@ -219,6 +230,8 @@ def read_images(
         begin = end
     inputs = store.images()
     return ImageTable(
+        origin=taken,
+        rows=len(labels),
         batch=TensorBatch(torch.from_numpy(inputs), torch.from_numpy(labels[taken])),
         classes=int(labels.max()) + 1,
         present=np.unique(labels),

@@ -1,5 +1,6 @@
 """Reading of a Parquet file, or a partitioned folder of them, into a DataFrame."""
 
+import re
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
@@ -9,10 +10,13 @@ from dfl_unlearn._core.run_size_limits import LOAD_BYTES
 from dfl_unlearn.errors import InputFileError, InputTooLargeError
 
 
-def read_parquet(path: Path, *, texts: Collection[str] = ()) -> Any:
+def read_parquet(
+    path: Path, *, texts: Collection[str] = (), legacy_cells: bool = False
+) -> Any:
     """Read a table after checking its size.
 
-    Subfolders such as ``site=004`` give a column; those of ``texts`` stay as written.
+    Subfolders such as ``site=004`` give a column; those of ``texts`` stay as written,
+    and so do hexadecimal codes, unless ``legacy_cells`` is set.
     """
     import pyarrow.parquet as pq
 
@@ -21,7 +25,7 @@ def read_parquet(path: Path, *, texts: Collection[str] = ()) -> Any:
         raise InputFileError(f"{where}: no such file")
     try:
         if path.is_dir():
-            folder = _open_folder(path, texts)
+            folder = _open_folder(path, texts, legacy_cells)
             read, parts = folder.to_table, [x.metadata for x in folder.get_fragments()]
         else:
             file = pq.ParquetFile(path)
@@ -48,11 +52,13 @@ def read_parquet(path: Path, *, texts: Collection[str] = ()) -> Any:
     )
 
 
-def _open_folder(path: Path, texts: Collection[str]) -> Any:
+def _open_folder(path: Path, texts: Collection[str], legacy_cells: bool) -> Any:
     import pyarrow as pa
     import pyarrow.dataset as ds
 
     folder = ds.dataset(path, format="parquet", partitioning="hive")
+    if not legacy_cells:
+        texts = {*texts, *re.findall(r"([^/\n]+)=0[xX]", "\n".join(folder.files))}
     keys = {
         key: pa.string() if key in texts else folder.schema.field(key).type
         for part in folder.get_fragments()

@@ -82,6 +82,8 @@ class RawSamples:
         longest: The longest item, if a custom collate function made the inputs.
         padded: Whether some inputs were padded to the length of that item.
         note: A choice that was made in reading, of which the user must be told.
+        dataset: The dataset that was read, without the subsets and loader around it.
+        origin: The samples' indices in that dataset; None if all were read in order.
     """
 
     inputs: Tensor
@@ -91,6 +93,8 @@ class RawSamples:
     longest: CollatedItem | None = None
     padded: bool = False
     note: str = ""
+    dataset: Any = None
+    origin: NDArray[np.int64] | None = None
 
     def __len__(self) -> int:
         """Return the number of samples R."""
@@ -490,6 +494,16 @@ def _read_torch_dataset(place: str, given: Any, coming: int = 0) -> RawSamples:
         given = (
             given.dataset if rows is None else torch_data.Subset(given.dataset, rows)
         )
+    base, index = _unwrap_subsets(given)
+    samples = _read_selection(place, given, collate, coming)
+    origin = None if index is None else index.numpy() % max(1, len(base))
+    return replace(samples, dataset=base, origin=origin)
+
+
+def _read_selection(
+    place: str, given: Any, collate: Callable[[list[Any]], Any] | None, coming: int
+) -> RawSamples:
+    """Read a dataset or a subset of it, with a loader's custom collate function."""
     base, index = _unwrap_subsets(given)
     if type(base) is torch_data.TensorDataset and collate is None:
         inputs, labels = split_item(place, base.tensors, None)

@@ -41,7 +41,8 @@ def forget_accuracy(view: EvaluationView) -> Tensor:
 def test_accuracy_kept(view: EvaluationView) -> Tensor:
     """Test accuracy on the retained classes.
 
-    Used in comparisons; equals ``test-accuracy`` unless an entire class is unlearned.
+    Used in comparisons; equals ``test-accuracy`` unless this or an earlier request
+    has unlearned an entire class.
     """
     return _class_subset_accuracy(view, "test-accuracy-kept", forgotten=False)
 
@@ -49,7 +50,7 @@ def test_accuracy_kept(view: EvaluationView) -> Tensor:
 @metrics.register("test-accuracy-gone")
 @measures(set="test", common=True)
 def test_accuracy_gone(view: EvaluationView) -> Tensor:
-    """Test accuracy on the classes that are unlearned entirely."""
+    """Test accuracy on the classes that the request unlearns entirely."""
     return _class_subset_accuracy(view, "test-accuracy-gone", forgotten=True)
 
 
@@ -108,10 +109,9 @@ def _class_subset_accuracy(
     view: EvaluationView, metric: str, *, forgotten: bool
 ) -> Tensor:
     view.check_task(metric, classes=True)
-    gone = torch.tensor(view.classes_gone, dtype=torch.int64)
 
     def right(logits: Tensor, labels: Tensor) -> Tensor:
-        chosen = torch.isin(labels, gone) == forgotten
+        chosen = view.in_classes(labels, forgotten=forgotten)
         return (predicted_classes(logits) == labels) & chosen
 
     share = len(view.test_rows(forgotten=forgotten)) / len(view.rows("test"))

@@ -23,12 +23,17 @@ from dfl_unlearn.experiment.compare_protocols import USUAL
 from dfl_unlearn.experiment.in_memory_inputs import OBJECT, holding, object_key
 from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables
 from dfl_unlearn.experiment.sweeps.plan import Sweep
+from dfl_unlearn.experiment.sweeps.plan_file import with_folder_version_defaults
 from dfl_unlearn.experiment.sweeps.run import run_sweep
 from dfl_unlearn.reporting.results.benchmark_table import COLUMNS, BenchmarkTable
 from dfl_unlearn.reporting.results.protocol_comparison import CLASS
 from dfl_unlearn.simulation.simulator import plan_training
 from dfl_unlearn.topology.generators import topologies
-from dfl_unlearn.unlearning.arguments import as_protocol_instance, as_request_list
+from dfl_unlearn.unlearning.arguments import (
+    as_protocol_instance,
+    as_request_list,
+    warn_of_ambiguities,
+)
 
 if TYPE_CHECKING:
     from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
@@ -173,7 +178,9 @@ def benchmark(
     }
     rest["training"].pop("seed", None)
     sweep = _sweep_of(points, rest, tables.objects, seeds)
-    _check_settings(sweep)
+    _check_settings(
+        sweep if folder is None else with_folder_version_defaults(Path(folder), sweep)
+    )
     with ExitStack() as cleanup:
         if folder is None:  # it lives as long as the result
             parent = tempfile.mkdtemp(prefix="dfl-unlearn-")
@@ -206,6 +213,7 @@ def _check_settings(sweep: Sweep) -> None:
                 topology, data, model = build_parts(one)
             plan_training(topology, data, model, one.training, one.execution)
             resolved_requests(one, data, topology.labels)
+            warn_of_ambiguities(one.forget, topology.labels, data)
 
 
 def _listed(**named: Any) -> list[Any]:

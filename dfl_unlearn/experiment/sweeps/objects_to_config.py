@@ -155,10 +155,11 @@ def _plain_value(keys: Sequence[str], value: Any) -> Any:
 
 
 def _request_table(request: ForgetRequest) -> dict[str, Any]:
-    if request.is_nothing or (request.coalesced and not request.is_whole_peers):
+    merged = request.coalesced and not request.is_whole_peers
+    if request.is_nothing or request.test_items or merged:
         raise ConfigError(
             f"forget: must be a request of one of the constructors, got {request!r}; "
-            "for several owners use ForgetRequest.whole_peers or class_"
+            "for several owners use ForgetRequest.records, whole_peers or class_"
         )
     if request.items and request.fraction is not None:  # keep the drawn samples
         request = replace(request, fraction=None, seed=0)

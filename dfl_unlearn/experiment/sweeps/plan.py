@@ -16,6 +16,7 @@ from dfl_unlearn.experiment import (
     read_experiment,
     to_config,
 )
+from dfl_unlearn.experiment.config_files import with_earlier_inputs
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.experiment.sweeps.axes import (
@@ -90,6 +91,8 @@ class Sweep:
         name: The sweep's name, which the command line uses for its folder.
         earlier_defaults: Whether a ``fine-tune`` without a ``learning_rate`` uses
             ``last``. ``run_sweep`` sets it for a folder whose cases began that way.
+        earlier_inputs: Whether tables and the partition ``lists`` are read as in
+            version 0.2.0. ``run_sweep`` sets it likewise.
         objects: The graphs, data, models and metrics that ``base`` and ``axes`` refer
             to by name; filled in from the objects given there.
 
@@ -111,6 +114,7 @@ class Sweep:
     seeds: Sequence[int] = (0,)
     name: str = "sweep"
     earlier_defaults: bool = False
+    earlier_inputs: bool = False
     objects: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -190,6 +194,8 @@ class Sweep:
             for seed in self.seeds:
                 try:
                     table = _case_tables(base, point, seed, self.earlier_defaults)
+                    if self.earlier_inputs and "data" in table:
+                        table["data"] = with_earlier_inputs(table["data"])
                     with holding(self.objects):
                         experiment = _read_case(table, trainings)
                 except DflUnlearnError as error:
@@ -227,6 +233,9 @@ def case_name_of_config(config: Mapping[str, Any]) -> str:
         name: drop_options_at_legacy_value(kind, config[name])
         for name, kind in kinds.items()
     }
+    if isinstance(partition := hashed["data"].get("partition"), Mapping):
+        kind = f"partitions {partition.get('use')}"
+        hashed["data"]["partition"] = drop_options_at_legacy_value(kind, partition)
     text = json.dumps(hashed, sort_keys=True, separators=(",", ":"))
     return sha256(text.encode()).hexdigest()[:12]
 

@@ -18,6 +18,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import FORMAT as STORED
 from dfl_unlearn.experiment import read_experiment, to_config
+from dfl_unlearn.experiment.config_files import with_earlier_inputs
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs
@@ -33,7 +34,11 @@ def with_folder_version_defaults(root: Path, sweep: Sweep) -> Sweep:
     if not (root / PLAN).is_file():
         return sweep
     plan = read_sweep_plan(root)
-    sweep = replace(sweep, earlier_defaults=bool(plan.get("earlier_defaults", True)))
+    sweep = replace(
+        sweep,
+        earlier_defaults=bool(plan.get("earlier_defaults", True)),
+        earlier_inputs=bool(plan.get("earlier_inputs", True)),
+    )
     stored, data = plan.get("base", {}).get("data", {}), sweep.tables.get("data", {})
     tables = (isinstance(x, dict) and x.get("use") == "table" for x in (stored, data))
     if all(tables) and "format" in plan["base"] and stored.get("legacy", True):
@@ -53,6 +58,8 @@ def serialize_plan(
         base["unlearning"] = [
             fill_omitted_fields(form, earlier_defaults=True) for form in forms
         ]
+    if sweep.earlier_inputs and "data" in base:
+        base["data"] = with_earlier_inputs(base["data"])
     # The axes may supply what the base lacks.
     with suppress(DflUnlearnError), holding(sweep.objects):
         base = to_json_value(to_config(read_experiment(base)))
@@ -63,6 +70,7 @@ def serialize_plan(
         "samples": sweep.samples,
         "base": base,
         "earlier_defaults": sweep.earlier_defaults,
+        "earlier_inputs": sweep.earlier_inputs,
         "axes": dict(sweep.axes),
         "seeds": list(sweep.seeds),
         "cases": [

@@ -23,6 +23,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.source_records import find
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
 
@@ -41,6 +43,18 @@ def source_digest(value: object, *, weights: bool = True) -> str:
 
 def _top_package(module: object) -> str:
     return str(module).partition(".")[0]
+
+
+def _data_parts(data: PeerData) -> Iterator[object]:
+    """Yield the fields that stored sweeps have digested, then any that were added."""
+    records = data.source_records
+    index = find(data.origin, records.train_origin)
+    for each in fields(data):
+        if each.name not in ("records", "test_dropped"):
+            yield index if each.name == "origin" else getattr(data, each.name)
+    yield from (
+        x for x in (data.ids, records.test_ids, data.test_dropped) if x is not None
+    )
 
 
 class _Digester:
@@ -115,7 +129,9 @@ class _Digester:
         yield from (kind, getattr(value, "__wrapped__", None))
         ours = _top_package(kind.__module__) == "dfl_unlearn"
         own = self._is_user_code(kind.__module__)
-        if is_dataclass(value):
+        if isinstance(value, PeerData):
+            yield from _data_parts(value)
+        elif is_dataclass(value):
             yield from (getattr(value, f.name, None) for f in fields(value))
         elif hasattr(value, "__dict__") and (
             isinstance(value, nn.Module | FlatModel)

@@ -4,15 +4,18 @@ Samples are stored as floats, which represent every integer up to 2^24. They are
 converted back to integers before an embedding.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import copy
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from dfl_unlearn.errors import InvalidArgumentError
 
+EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 _CHECKING: ContextVar[bool] = ContextVar("tokens", default=False)
 
 
@@ -31,6 +34,38 @@ def rejecting_non_integer_tokens() -> Iterator[None]:
         yield
     finally:
         _CHECKING.reset(token)
+
+
+def scaled_index_column(
+    module: nn.Module, inputs: Tensor, columns: Mapping[str, int]
+) -> str | None:
+    """Return which of some columns of ``inputs`` ``(R, F)`` an embedding is indexed by.
+
+    A column counts if changing it alone changes the indices in the same way.
+    """
+    probe, seen = copy.deepcopy(module).float().eval(), list[Tensor]()
+
+    def record(_: nn.Module, given: tuple[Any, ...]) -> None:
+        seen.extend(each.reshape(-1).double() for each in given[:1])
+
+    for layer in probe.modules():
+        if isinstance(layer, EMBEDDINGS):
+            layer.register_forward_pre_hook(record, prepend=True)
+
+    def indices(row: Tensor) -> Tensor:
+        seen.clear()
+        with torch.no_grad(), suppress(Exception):  # ``as_model`` reports a failure
+            probe(row)
+        return torch.cat([torch.zeros(0).double(), *seen])
+
+    zeros = torch.zeros_like(inputs[:2], dtype=torch.float32)
+    base = indices(zeros)
+    for name, column in columns.items():
+        moved = indices(zeros.index_fill(1, torch.tensor([column]), 1.0))
+        size = min(len(base), len(moved))
+        if bool((moved[:size] - base[:size] == 1).any()):
+            return name
+    return None
 
 
 def _as_tokens(_: nn.Module, given: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -55,6 +55,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap i
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
+from dfl_unlearn.reporting.results.sweep_cases import without_ids
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_view import SweepView, shown
 
@@ -210,6 +211,7 @@ def _reproduction_block(plan: Mapping[str, Any]) -> Html:
     """Return the configuration file and the command that reproduce the sweep."""
     if "base" not in plan:
         return Html()
+    plan = without_ids(plan)
     asked = {
         key: plan[key]
         for key in ("mode", "samples", "seeds")

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
-from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import SEES, Certificate
+from dfl_unlearn.data.request_description import describe_class, describe_peers
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -46,20 +46,20 @@ def format_difference(value: float, unit: str) -> str:
 
 
 def describe_owners(outcome: Outcome) -> str:
-    """Describe the forget set's owners: one peer by name, several by their count."""
+    """Describe the forget set's owners: see ``describe_peers``."""
     peers = outcome.request.peers
     if not peers:
         return "no peer"
-    if len(peers) == 1:
-        return format_peer(outcome.run.topology.labels, peers[0])
-    return f"{len(peers)} peers"
+    return describe_peers(peers, outcome.run.topology.labels)
 
 
 def describe_forget_set(outcome: Outcome) -> str:
     """Describe the forget set in a few words."""
     request = outcome.request
     if request.kind == "class":
-        return f"class {request.class_id} at {describe_owners(outcome)}"
+        return (
+            f"{describe_class(request, outcome.run.data)} at {describe_owners(outcome)}"
+        )
     return (
         f"all data of {describe_owners(outcome)}"
         if request.kind == "peer"

@@ -8,6 +8,7 @@ from typing import Any
 from dfl_unlearn import errors
 from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.wording import counted
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK
 from dfl_unlearn.reporting.results.setting_labels import (
     differing_keys,
@@ -156,7 +157,14 @@ def _describe_request(form: Mapping[str, Any]) -> str:
         size = len(form["indices"])
         return f"{size:,} sample{'s' * (size > 1)} of {owners}"
     if kind == "class":
-        return f"class {form['class_id']}" + f" of {owners}" * ("peers" in form)
+        name = (
+            f"label {form['label']!r}"
+            if "label" in form
+            else f"class {form['class_id']}"
+        )
+        return name + f" of {owners}" * ("peers" in form)
+    if kind == "records":
+        return counted(len(form["ids"]), "record")
     words = {"each-peer": "each peer in turn", "poisoned": "the poisoned samples"}
     return words.get(kind, owners) + " (leaving)" * (form.get("departure") == "leave")
 

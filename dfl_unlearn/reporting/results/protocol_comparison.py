@@ -12,7 +12,8 @@ import numpy as np
 
 from dfl_unlearn._core.stats import format_bytes, round_up
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.data.forget import ForgetRequest, describe_request
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.convergence_warnings import (
     convergence_warning,
@@ -169,6 +170,8 @@ class ComparisonTable:
     def headline(self) -> str:
         """A summary of the forget set and the effect on the first metric."""
         tried = [row for row in self.rows if row.outcome is not None]
+        if self.request.is_nothing and self.request.test_items:
+            return "No peer trained on these records: the models are unchanged."
         if self.request.is_nothing:
             return "The forget set is empty: the models are unchanged."
         if not self.columns:
@@ -314,7 +317,7 @@ def _build_table(
     reference_rows = [_build_row("before", "before", tried[0].table)]
     again = (_build_row("retrained", "reference", row.table) for row in tried)
     reference_rows += [row for row in again if row.scores][:1]
-    what = describe_request(request, run.topology.labels)
+    what = describe_request(request, run.topology.labels, run.data)
     if request.kind in ("peer", "class") and not request.is_nothing:
         count = request.size(run.data)
         what = f"{what[:-1]}, " if what.endswith(")") else f"{what} ("

@@ -9,7 +9,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.settings_serialization import settings_to_dicts
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.data.forget import ForgetRequest, describe_request
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
@@ -153,8 +154,8 @@ class ResultsView:
             return ("",) * len(requests)
         if len({each.request_id for each in requests}) == len(set(requests)):
             return tuple(each.request_id for each in requests)
-        labels = self.topology.labels
-        return tuple(f"({describe_request(each, labels)})" for each in requests)
+        labels, data = self.topology.labels, self.run.data
+        return tuple(f"({describe_request(each, labels, data)})" for each in requests)
 
     @cached_property
     def labels(self) -> tuple[str, ...]:

@@ -162,6 +162,25 @@ def read_sweep_plan(root: Path) -> Mapping[str, Any]:
     return found
 
 
+def without_ids(plan: Mapping[str, Any], *, axes_only: bool = False) -> dict[str, Any]:
+    """Return a plan in which each list of a request's ids is replaced by a number."""
+    numbers: dict[str, int] = {}
+
+    def hidden(key: str, value: Any) -> Any:
+        if isinstance(value, Mapping):
+            return {name: hidden(name, item) for name, item in value.items()}
+        if not isinstance(value, list):
+            return value
+        nested = any(isinstance(item, list | Mapping) for item in value)
+        if nested or key.rpartition(".")[2] != "ids":
+            return [hidden(key, item) for item in value]
+        number = numbers.setdefault(repr(value), len(numbers) + 1)
+        return f"(list {number}, of length {len(value)})"
+
+    keys = ("axes", "cases") if axes_only else ("base",)
+    return {**plan, **{key: hidden(key, plan[key]) for key in keys if key in plan}}
+
+
 def _check_plan(plan: Mapping[str, Any]) -> None:
     """Validate the types of a plan's values."""
     _check_type(str, name=plan["name"], mode=plan["mode"])

@@ -33,6 +33,7 @@ from dfl_unlearn.reporting.results.sweep_cases import (
     read_sweep_plan,
     shown,
     topology_family,
+    without_ids,
 )
 from dfl_unlearn.reporting.results.sweep_join import joined_cases, number_repeated_names
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
@@ -109,7 +110,7 @@ class SweepView:
             StoreCorruptError: If a file lacks a value; the message names it.
         """
         root = Path(folder)
-        plan = read_sweep_plan(root)
+        plan = without_ids(read_sweep_plan(root), axes_only=True)
         return cls(
             folders=(root,),
             name=plan["name"],

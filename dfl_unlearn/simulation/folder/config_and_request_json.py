@@ -145,5 +145,6 @@ def request_from_dict(values: Mapping[str, Any]) -> ForgetRequest:
             "items": tuple(tuple(rows) for rows in values["items"]),
             "peers": tuple(values["peers"]),
             "coalesced": tuple(values.get("coalesced", ())),  # absent in older folders
+            "test_items": tuple(values.get("test_items", ())),
         }
     )

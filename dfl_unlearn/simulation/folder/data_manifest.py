@@ -27,7 +27,12 @@ from dfl_unlearn.data.extractors.with_features import replace_with_features
 from dfl_unlearn.data.fitted_transform import FittedTransform
 from dfl_unlearn.data.float_labels import distinct_integer_targets, to_classification
 from dfl_unlearn.data.joined_peers import FIRST, first_peers
-from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
+from dfl_unlearn.data.labels import erased_label
+from dfl_unlearn.data.peer_data import (
+    PeerData,
+    count_matching_peer_names,
+    with_sorted_lists,
+)
 from dfl_unlearn.data.poisoning import BackdoorSettings
 from dfl_unlearn.data.preprocessing_assumptions import restandardized
 from dfl_unlearn.engine.personal_state import tensors_digest
@@ -44,7 +49,12 @@ from dfl_unlearn.simulation.folder.feature_verification import (
     source_fingerprint,
     transform_tensors,
 )
-from dfl_unlearn.simulation.folder.format_version import RETAINED, STATISTICS
+from dfl_unlearn.simulation.folder.format_version import (
+    COUNTED,
+    RECORDS,
+    RETAINED,
+    STATISTICS,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 
@@ -52,7 +62,10 @@ def data_entry(data: PeerData) -> dict[str, Any]:
     """Return the manifest's data entry; samples are indexed as in ``data.store``."""
     recipe = None if data.recipe is None else dict(data.recipe)
     transform = tensors_digest(transform_tensors(data))
+    is_table = recipe is not None and recipe["dataset"] == "table"
+    current = is_table or data.source_records.listed or data.ids is not None
     return {
+        **({RECORDS: True} if current else {}),
         "recipe": recipe,
         "places": {} if recipe is None else _absolute_paths(recipe),
         "about": {
@@ -104,7 +117,10 @@ def with_stored_statistics(data: PeerData, known: Mapping[str, Any]) -> PeerData
 def forgotten_samples_entry(data: PeerData) -> dict[str, Any]:
     """Return the part of ``data_entry`` that lists the forgotten samples."""
     vacated = [] if data.vacated is None else np.flatnonzero(data.vacated).tolist()
-    return {"dropped": np.flatnonzero(~data.keep).tolist(), "vacated": vacated}
+    entry = {"dropped": np.flatnonzero(~data.keep).tolist(), "vacated": vacated}
+    if data.test_dropped is not None:
+        entry["test_dropped"] = np.flatnonzero(data.test_dropped).tolist()
+    return entry
 
 
 def mark_forgotten(data: PeerData, known: Mapping[str, Any]) -> PeerData:
@@ -116,7 +132,9 @@ def mark_forgotten(data: PeerData, known: Mapping[str, Any]) -> PeerData:
         marks[rows[rows < len(marks)]] = True  # wrong data fail the fingerprint check
         return marks if len(rows) else None
 
-    return replace(data, dropped=mask("dropped"), vacated=mask("vacated"))
+    dropped, vacated = mask("dropped"), mask("vacated")
+    data = replace(data, dropped=dropped, vacated=vacated, test_dropped=None)
+    return data.with_tests_forgotten(known.get("test_dropped", ()))
 
 
 def restore_peer_and_class_order(
@@ -124,6 +142,8 @@ def restore_peer_and_class_order(
 ) -> PeerData:
     """Return the data with the run's peer order, class labels and statistics."""
     data = with_stored_statistics(data, manifest["data"])
+    if RECORDS not in manifest["data"] and data.source_records.listed:
+        data = with_sorted_lists(data)
     labels = manifest["topology"]["labels"]
     if count_matching_peer_names(data, labels) == data.n == len(labels):
         data = data.arranged(labels)
@@ -139,6 +159,8 @@ def rebuild_raw_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData
     options, inferred = _dataset_options(folder, manifest)
     recipe = {**manifest["data"]["recipe"], "dataset_options": options}
     planted, _ = recipe.pop("backdoor", None), recipe.pop("features", None)
+    if RECORDS not in manifest["data"]:
+        recipe = {**MEANT.get(f"partitions {recipe['partition']}", {}), **recipe}
     loading = dict(recipe)
     first, order = loading.pop(FIRST, None), None
     if len(loading.get("order") or ()) == first:  # it names only the initial peers
@@ -157,9 +179,24 @@ def rebuild_raw_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData
 
 
 def load_source(folder: RunFolder, manifest: Mapping[str, Any]) -> Dataset:
-    """Load the dataset of a run's recipe, without partitioning it."""
+    """Load the dataset of a run's recipe, without partitioning it.
+
+    If its samples will be found by their checksums, all rows are read, and what is left
+    of the forgotten ones may have gaps or any label.
+    """
     options, _ = _dataset_options(folder, manifest)
-    return datasets.build(manifest["data"]["recipe"]["dataset"], **options)
+    name, facts = manifest["data"]["recipe"]["dataset"], manifest["data"][RETAINED]
+    if COUNTED not in facts:
+        return datasets.build(name, **options)
+    if declared_settings(datasets.get(name)).keys() >= {"rows", "test_rows"}:
+        options = {k: x for k, x in options.items() if k not in ("rows", "test_rows")}
+    if name == "table" and options.get("missing") != "impute":
+        options["missing"] = "drop"
+    count, single = facts["num_classes"], isinstance(options.get("label"), str)
+    if name == "table" and count and single and not options.get("legacy"):
+        classes = *(facts["classes"] or range(count)), erased_label(count)
+        options |= {"classes": classes, "num_classes": None}
+    return datasets.build(name, **options)
 
 
 def extract_stored_features(
@@ -198,6 +235,8 @@ def _dataset_options(
         options["statistics"] = known[STATISTICS]["columns"]
     elif is_table or not manifest.get("keyed", False):  # defaults have changed since
         options = {**MEANT.get(f"datasets {recipe['dataset']}", {}), **options}
+    if is_table and RECORDS not in known:
+        options["legacy_cells"] = True
     options |= _locate_files(folder, known)
     takes = declared_settings(datasets.get(recipe["dataset"]))
     if "about" in known or "num_classes" not in takes or options.get("num_classes"):
@@ -249,6 +288,11 @@ def data_mismatch_remedy(folder: RunFolder, known: Mapping[str, Any]) -> str:
         and _describe_data(known).startswith("'table")
     ):
         remedy += "; for a run of an earlier version, give from_table legacy=True"
+    elif not files and STATISTICS in known and RECORDS not in known:
+        remedy += (
+            "; for a run of version 0.2.0, give from_table legacy_cells=True, and the "
+            "partition lists legacy=True"
+        )
     if "features" in (known["recipe"] or {}):
         remedy += (
             "; if samples and extractor are unchanged, another device or batch size "

@@ -55,7 +55,7 @@ def transform_tensors(data: PeerData) -> dict[str, Tensor]:
     if fitted is None:
         return {}
     found = {"mean": fitted.mean, "directions": fitted.directions}
-    public = data.own_tests is None and data.peer_names is None and len(data.test)
+    public = not data.test_set_may_be_private and len(data.test)
     found["probe"] = data.test.inputs[:_PROBES] if public else None
     return {name: x.contiguous() for name, x in found.items() if x is not None}
 

@@ -1,6 +1,6 @@
 """Format version of a manifest: the lowest that no released version can misread.
 
-Readers ignore unknown entries. Formats 2 and 3 signal that some entries must not be
+Readers ignore unknown entries. Formats 2 to 4 signal that some entries must not be
 ignored; without them an entry keeps its older meaning. See ``docs/run-folder.md``.
 """
 
@@ -11,7 +11,7 @@ from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.trained_run import IMPORTED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
-FORMAT = 3
+FORMAT = 4
 NEXT = "next"
 JOINS = "joins"
 """Key of the peers that joined; ``topology`` and ``data`` describe the others."""
@@ -19,8 +19,14 @@ RETAINED = "retained"
 """Key in a data entry whose fingerprint covers only the retain set."""
 STATISTICS = "statistics"
 """Key in a data entry with the means and deviations of a table's columns."""
+RECORDS = "records"
+"""Key in a data entry whose table or partition ``lists`` is read as in version 0.3."""
+COUNTED = "labels_counted"
+"""Key in a ``RETAINED`` entry whose layout has source positions and checksums."""
 ERASED, ERASING = "erased", "erasing"
 """Keys of the number of erased requests, and of the personal state's former digest."""
+ERASED_STATE = "erased_state"
+"""Key of the digest of the models at the last erasure that followed a commit."""
 
 
 def write_manifest(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
@@ -34,6 +40,8 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
         return {**manifest, NEXT: coming, "format": coming["format"]}
     arithmetic = set(manifest["info"].get("arithmetic", ()))
     data = set(manifest["data"])
+    if RECORDS in data or COUNTED in manifest["data"].get(RETAINED, ()):
+        return {**manifest, "format": 4}
     if manifest.get(JOINS) or manifest["info"].get(IMPORTED):
         return {**manifest, "format": 3}
     if {CURVE, "precision"} & arithmetic or {"transform", RETAINED, STATISTICS} & data:

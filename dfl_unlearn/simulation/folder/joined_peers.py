@@ -2,7 +2,7 @@
 
 The manifest's entries ``topology`` and ``data`` describe only the initial peers. No
 recipe rebuilds the samples of a later one, so the folder holds them, and overwrites
-those that are forgotten. A hash covers only the retained ones.
+those that are forgotten, with their ids. A hash covers only the retained ones.
 """
 
 from collections.abc import Mapping
@@ -12,11 +12,16 @@ from typing import Any
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.joined_peers import first_peers, with_peer_samples
+from dfl_unlearn.data.formats.document_bytes_and_dates import (
+    padded_bytes_to_texts,
+    texts_to_padded_bytes,
+)
+from dfl_unlearn.data.joined_peers import Identities, first_peers, with_peer_samples
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.joins import Join
 from dfl_unlearn.engine.personal_state import tensors_digest
@@ -45,13 +50,18 @@ def write_join(
         "requests": join.requests,
     }
     rows = data.rows(join.peer)
-    samples = TensorBatch(data.store.inputs[rows], data.store.labels[rows])
+    tensors = {"inputs": data.store.inputs[rows], "labels": data.store.labels[rows]}
+    known = Identities.of(data, join.peer)
+    if known.origin is not None:
+        tensors["origin"] = torch.from_numpy(known.origin)
+    if known.ids is not None and len(known.ids):
+        tensors["ids"] = texts_to_padded_bytes(known.ids)
     with together():
         for side, topology in (("before", join.before), ("after", after)):
             entry[side] = topology_entry(topology)
             rel = JOIN_WEIGHTS.format(join.peer, side)
             folder.write_tensors(rel, mixing_matrix_tensors(topology))
-        _write_samples(folder, join.peer, samples, data.keep[rows])
+        _write_samples(folder, join.peer, tensors, data.keep[rows])
     return entry | _samples_entry(data, join.peer)
 
 
@@ -105,8 +115,9 @@ def with_joined_peers(
     """Append the stored samples of all joined peers to the initial peers' data."""
     for known in manifest[JOINS]:
         peer, first = data.n, len(data.store)
-        samples = _read_samples(folder, peer)
-        data = with_peer_samples(data, samples, known["after"]["labels"][peer])
+        samples, identities = _read_samples(folder, peer)
+        name = known["after"]["labels"][peer]
+        data = with_peer_samples(data, samples, name, identities)
         if known["dropped"]:
             dropped, vacated = ~data.keep, data.counted & ~data.keep
             dropped[first:][known["dropped"]] = True
@@ -132,16 +143,18 @@ def overwrite_forgotten_samples(folder: RunFolder, manifest: Mapping[str, Any]) 
     """Replace the forgotten samples of joined peers by zeros; idempotent."""
     for peer, known in enumerate(manifest.get(JOINS, ()), initial_peers(manifest)):
         if known["dropped"]:
-            samples = _read_samples(folder, peer)
-            keep = np.ones(len(samples), dtype=np.bool_)
+            tensors = folder.read_tensors(_SAMPLES.format(peer))
+            keep = np.ones(len(tensors["labels"]), dtype=np.bool_)
             keep[known["dropped"]] = False
-            _write_samples(folder, peer, samples, keep)
+            _write_samples(folder, peer, tensors, keep)
 
 
 def _samples_entry(data: PeerData, peer: int) -> dict[str, Any]:
     """Return the forgotten samples of a peer, and a hash of the others."""
     rows, kept = data.rows(peer), data.local(peer)
     tensors = {"inputs": kept.inputs, "labels": kept.labels}
+    if (ids := data.ids) is not None and len(kept):
+        tensors["ids"] = texts_to_padded_bytes(ids[rows][data.keep[rows]])
     return {
         "dropped": np.flatnonzero(~data.keep[rows]).tolist(),
         "vacated": np.flatnonzero(data.counted[rows] & ~data.keep[rows]).tolist(),
@@ -150,14 +163,21 @@ def _samples_entry(data: PeerData, peer: int) -> dict[str, Any]:
 
 
 def _write_samples(
-    folder: RunFolder, peer: int, samples: TensorBatch, keep: NDArray[np.bool_]
+    folder: RunFolder, peer: int, samples: Mapping[str, Tensor], keep: NDArray[np.bool_]
 ) -> None:
-    tensors = {"inputs": samples.inputs.clone(), "labels": samples.labels.clone()}
-    for values in tensors.values():
-        values[torch.from_numpy(~keep)] = 0
+    tensors = {name: values.clone() for name, values in samples.items()}
+    for name in ("inputs", "labels"):
+        tensors[name][torch.from_numpy(~keep)] = 0
+    if "ids" in tensors:  # encoded again, since the width is that of the longest
+        ids = np.array(padded_bytes_to_texts(tensors["ids"]), object)
+        tensors["ids"] = texts_to_padded_bytes(np.where(keep, ids, ""))
     folder.write_tensors(_SAMPLES.format(peer), tensors)
 
 
-def _read_samples(folder: RunFolder, peer: int) -> TensorBatch:
+def _read_samples(folder: RunFolder, peer: int) -> tuple[TensorBatch, Identities]:
     tensors = folder.read_tensors(_SAMPLES.format(peer))
-    return TensorBatch(tensors["inputs"], tensors["labels"])
+    origin, ids = tensors.get("origin"), tensors.get("ids")
+    return TensorBatch(tensors["inputs"], tensors["labels"]), Identities(
+        None if origin is None else origin.numpy(),
+        None if ids is None else np.array(padded_bytes_to_texts(ids), object),
+    )

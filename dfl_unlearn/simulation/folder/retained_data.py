@@ -2,7 +2,7 @@
 
 A hash of all samples would reveal a forgotten one to anybody who can guess it. It would
 also keep users from deleting that sample from their files. A commit therefore replaces
-it by a fingerprint of the remaining samples, and stores their positions in the source.
+it by a fingerprint of the remaining samples, and stores their positions and checksums.
 """
 
 from collections.abc import Iterator, Mapping
@@ -16,13 +16,16 @@ import torch
 
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn._core.files.safetensors_io import to_safetensors
+from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.data.joined_peers import FIRST
+from dfl_unlearn.data.labels import is_erased
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_row_positions import (
     Encoding,
     Mask,
     SourceLayout,
+    missing_rows,
     restored_candidates,
     used_columns,
     without_departed_tests,
@@ -51,15 +54,15 @@ from dfl_unlearn.simulation.folder.feature_verification import (
     aligned_with_stored_transform,
     transform_tensors,
 )
-from dfl_unlearn.simulation.folder.format_version import ERASED, RETAINED
+from dfl_unlearn.simulation.folder.format_version import COUNTED, ERASED, RETAINED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 LAYOUT = "data-layout.safetensors"
 DEPARTED_TESTS = "departed_tests"
-"""Key of a hash that covers the test samples of peers without training samples."""
+"""Key of a hash that covers the test samples of forgotten peers and records."""
 JOINED_ROWS = (
-    "of a peer that joined in the experiment, forgotten training samples may only be "
-    "overwritten, and test samples must stay"
+    "the test samples of a peer that joined in the experiment must stay, unless a "
+    "request named their records"
 )
 
 
@@ -68,9 +71,7 @@ def retained_entry(
 ) -> tuple[dict[str, Any], dict[str, bytes]]:
     """Return the manifest's data entry for ``data``, and the new files it needs."""
     entry = {key: x for key, x in known.items() if key != "source_fingerprint"}
-    files = {}
-    if RETAINED not in known:
-        files[LAYOUT] = bytes(to_safetensors(LAYOUT, vars(SourceLayout.of(data))))
+    files = {LAYOUT: bytes(to_safetensors(LAYOUT, vars(SourceLayout.of(data))))}
     if "transform" not in known and (tensors := transform_tensors(data)):
         files[TRANSFORM] = bytes(to_safetensors(TRANSFORM, tensors))
         entry["transform"] = tensors_digest(tensors)
@@ -81,6 +82,7 @@ def retained_entry(
         "peer_names": data.peer_names and list(data.peer_names),
         "num_classes": data.num_classes,
         "classes": data.classes and list(data.classes),
+        COUNTED: data.labels_counted,
     }
     rounded = data.extractor is not None
     if (tests := _tests_digest(data, rounded)) != _tests_digest(rest, rounded):
@@ -115,7 +117,8 @@ def read_retained_data(
     """
     known = manifest["data"]
     facts = known[RETAINED]
-    for data in _candidates(folder, manifest, given):
+    absent: list[int] = []
+    for data in _candidates(folder, manifest, given, absent):
         data = mark_forgotten(data, known)
         if facts.get(DEPARTED_TESTS) != _tests_digest(data, "sketch" in facts):
             data = without_departed_tests(data)
@@ -133,37 +136,58 @@ def read_retained_data(
             if relative_distance(_sketch(_remaining(data)), stored) <= TOLERANCE:
                 report_tolerance(folder.root)
                 return data
+    got = "others"
+    if absent:
+        got = (
+            f"a source without the former row{'s' * (len(absent) > 1)} "
+            f"{first_few(absent)}, counted from 0, which no request named"
+        )
+    limits = (
+        ""
+        if COUNTED in facts
+        else " for whole requests, starting with the oldest, and in any way once this "
+        "version has erased the run"
+    )
     raise error(
         f"{folder.root}/manifest.json: data must have the retained samples with the "
-        f"fingerprint {known['fingerprint'][:16]}..., got others; "
-        f"{data_mismatch_remedy(folder, known)}. Forgotten samples may be overwritten, "
-        "or deleted for whole requests, starting with the oldest; all other samples "
-        "must keep their order"
+        f"fingerprint {known['fingerprint'][:16]}..., got {got}; "
+        f"{data_mismatch_remedy(folder, known)}. Only forgotten samples may be "
+        f"overwritten, or deleted{limits}"
         + (f"; {JOINED_ROWS}" if FIRST in (known["recipe"] or ()) else "")
     )
 
 
 def _candidates(
-    folder: RunFolder, manifest: Mapping[str, Any], given: PeerData | None
+    folder: RunFolder,
+    manifest: Mapping[str, Any],
+    given: PeerData | None,
+    absent: list[int],
 ) -> Iterator[PeerData]:
-    """Yield the data as they are, then as they would be with the samples restored."""
-    known = manifest["data"]
+    """Yield the data as they are, then as they would be with the samples restored.
+
+    In the end, ``absent`` receives the positions of the samples that were not found.
+    """
+    known, facts = manifest["data"], manifest["data"][RETAINED]
+    classes = facts["classes"] and tuple(facts["classes"])
     source: PeerData | Dataset
     if given is None:
         with suppress(DflUnlearnError):  # e.g. a peer has vanished from the source
-            yield from _if_complete(rebuild_raw_data(folder, manifest), manifest)
+            for data in _if_complete(rebuild_raw_data(folder, manifest), manifest):
+                if any(map(is_erased, classes or ())):
+                    data = replace(data, classes=classes)
+                yield data
         source = load_source(folder, manifest)
     else:
         yield from _if_complete(given, manifest)
         source = with_stored_statistics(given, known)
     tensors = folder.read_tensors(LAYOUT)
     layout = SourceLayout(**{name: x.numpy() for name, x in tensors.items()})
-    facts = known[RETAINED]
     encoding = Encoding(
         peer_names=facts["peer_names"] and tuple(facts["peer_names"]),
         num_classes=facts["num_classes"],
-        classes=facts["classes"] and tuple(facts["classes"]),
+        classes=classes,
         used_columns=facts.get("used_columns", ()),
+        labels_counted=facts.get(COUNTED),
     )
     requests = _forget_sets(manifest, layout)
     with suppress(DataError):  # a candidate with samples that the run cannot have had
@@ -171,6 +195,7 @@ def _candidates(
             if given is None:
                 data = replace(data, recipe=known["recipe"])
             yield with_stored_statistics(data, known)
+    absent += missing_rows(source, layout).tolist()
 
 
 def _if_complete(data: PeerData, manifest: Mapping[str, Any]) -> Iterator[PeerData]:

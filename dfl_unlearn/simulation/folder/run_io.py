@@ -40,7 +40,12 @@ from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import versions
 from dfl_unlearn.engine.rounds.global_objective import training_residual
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import CarriedOut, TrainedRun, state_digest
+from dfl_unlearn.engine.trained_run import (
+    HELD_OUT,
+    CarriedOut,
+    TrainedRun,
+    state_digest,
+)
 from dfl_unlearn.errors import (
     DataMismatchError,
     DflUnlearnError,
@@ -180,7 +185,7 @@ def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
                 write_join(folder, join, after, run.data)
                 for join, after in zip(run.joins, later, strict=True)
             ]
-        if run.carried_out:
+        if run.carried_out or HELD_OUT in run.info:
             begun["data"] = store_retained_entry(folder, begun["data"], data)
         begun["keyed"] = run.keyed
         begun["start"] = write_initial_params(folder, run.model)

@@ -33,7 +33,7 @@ from dfl_unlearn.simulation.folder.run_io import initial_manifest
 from dfl_unlearn.topology.graph import Topology
 
 _IDENTITY = ("training", "model", "topology", "noise_self_check", "versions")
-_ROWS = ("store", "test", "own_tests", "triggered", "backdoor", "recipe")
+_ROWS = ("store", "test", "own_tests", "triggered", "backdoor", "recipe", "records")
 """Fields of the data that the fingerprint covers, as far as training reads them."""
 _SELF_CONTAINED = tuple(
     f"dfl_unlearn.{part}." for part in ("accounting", "engine", "models", "topology")

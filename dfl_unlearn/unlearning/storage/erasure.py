@@ -5,9 +5,10 @@ the receipt is written last. The run opens between any two steps; all are idempo
 """
 
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +19,9 @@ from dfl_unlearn._core.files.checksummed_lines import (
     encode_line,
     encode_lines,
 )
+from dfl_unlearn._core.files.config_file import read_config_file, to_toml
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.extractors.cache import FeatureCache
-from dfl_unlearn.data.joined_peers import FIRST
 from dfl_unlearn.engine.personal_state import (
     PINNED,
     STATISTICS,
@@ -29,7 +30,7 @@ from dfl_unlearn.engine.personal_state import (
     personal_digest,
 )
 from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
-from dfl_unlearn.engine.trained_run import CONTINUED, IMPORTED, TrainedRun
+from dfl_unlearn.engine.trained_run import CONTINUED, HELD_OUT, IMPORTED, TrainedRun
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.folder.commit_request import (
@@ -41,6 +42,7 @@ from dfl_unlearn.simulation.folder.commit_request import (
 )
 from dfl_unlearn.simulation.folder.format_version import (
     ERASED,
+    ERASED_STATE,
     ERASING,
     RETAINED,
     write_manifest,
@@ -48,13 +50,17 @@ from dfl_unlearn.simulation.folder.format_version import (
 from dfl_unlearn.simulation.folder.joined_peers import initial_peers_data
 from dfl_unlearn.simulation.folder.retained_data import (
     DEPARTED_TESTS,
-    JOINED_ROWS,
     LAYOUT,
     store_retained_entry,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest, read_run
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import UNNOISED
+from dfl_unlearn.unlearning.storage.erased_names import ErasedNames
+from dfl_unlearn.unlearning.storage.erasure_receipt import (
+    foreign_file_line,
+    receipt_text,
+)
 
 RECEIPT = "erasure-receipt.txt"
 
@@ -72,34 +78,23 @@ _DELETED = {
     "log.jsonl": "the log",
 }
 _REWRITTEN = {
-    "manifest.json": "without hashes of forgotten samples and earlier models",
+    "manifest.json": "without forgotten labels, and hashes of samples and old models",
     "results.jsonl": "without losses, accuracies and metrics",
     "state": "without unreleased models, curvature and the state of methods",
 }
+_CONFIGS = ("config.toml", "config.json")
 _KEPT = (
-    *("config.json", "config.toml", "done.json", "lock", "topology.graphml"),
+    *(*_CONFIGS, "done.json", "lock", "topology.graphml"),
     *("weights.safetensors", "start.safetensors", "feature-transform.safetensors"),
     *("outcomes", "joins", LAYOUT, LEDGER, RECEIPT, REFUSALS, *_REWRITTEN),
 )
 _KEPT_OF_REQUEST = ("certificate.json", "request.json", LEDGER)
 _KEPT_INFO = (
     *("arithmetic", "execution", "faults", "noise_self_check", "platforms"),
-    *("requests", "versions", CONTINUED, IMPORTED),
+    *("requests", "versions", CONTINUED, HELD_OUT, IMPORTED),
 )
-_ERASED = (
-    "checkpoints, the training record, influence traces and retrained references",
-    "trials; of committed requests, the evidence, releases, messages and audits",
-    "unreleased models, stored curvature and the state of unlearning methods",
-    "losses, metrics, tables, figures, the report and the log",
-    "hashes of forgotten samples and of earlier models",
-)
-_NOT_REACHED = (
-    "your data files: you can now delete or overwrite the forgotten samples there",
-    "copies and backups of this folder, and blocks that the file system has freed",
-    "the other cases, tables and shared trainings of a sweep",
-    "models and messages that peers or running programs still hold in memory",
-    "features cached for other extractors or on other machines",
-)
+_OF_TRAINING = ("ckpt", "record", "log.jsonl")
+"""What training after an erasure adds; it does not depend on the forget sets."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +104,7 @@ class Erasure:
     Attributes:
         folder: The run folder.
         deleted: Path -> description; relative to the folder if inside it.
-        rewritten: Likewise. Both are empty if everything was erased before.
+        rewritten: Likewise. Both are empty if nothing is left to erase.
         receipt: The text of ``erasure-receipt.txt``.
     """
 
@@ -139,7 +134,7 @@ def erase_run(run: TrainedRun, *, dry_run: bool = False) -> Erasure:
     folder = RunFolder(run.folder)
     with folder.locked():
         run = read_run(folder, data=run.data, model=run.model)
-        if not run.carried_out:
+        if not _committed_requests(run):
             raise MissingInputError(
                 f"{folder.root}: must have a committed request to be erased, got none; "
                 "commit one with 'dfl-unlearn unlearn RUN ... --commit' or "
@@ -148,19 +143,37 @@ def erase_run(run: TrainedRun, *, dry_run: bool = False) -> Erasure:
         manifest = read_manifest(folder)
         plan = _plan(folder, manifest, run)
         if plan.rewritten and not dry_run:
-            _execute(folder, manifest, run, plan)
+            again = _was_erased(manifest, run)
+            after = None if again else _rewrite_files(folder, manifest, run)
+            _rewrite_refusals(folder, run)
+            for path in plan.deleted:
+                _delete(folder.root / path)
+            folder.remove_leftovers()
+            folder.write_text(RECEIPT, plan.receipt)
+            if after is not None:
+                write_manifest(folder, after)
     return plan
+
+
+def _committed_requests(run: TrainedRun) -> int:
+    return len(run.carried_out) + len(run.info.get(HELD_OUT, ()))
+
+
+def _was_erased(manifest: Mapping[str, Any], run: TrainedRun) -> bool:
+    """Return whether an erasure that also removed names covers all requests."""
+    complete = ERASED_STATE in manifest and ERASING not in manifest
+    return complete and manifest.get(ERASED) == _committed_requests(run)
 
 
 def _plan(folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun) -> Erasure:
     """List the work; this rejects symbolic links before anything is changed."""
-    if manifest.get(ERASED) == len(run.carried_out) and ERASING not in manifest:
-        receipt = _receipt(folder, run)
-        return Erasure(folder=folder.root, deleted={}, rewritten={}, receipt=receipt)
+    again = _was_erased(manifest, run)
+    trained_since = again and manifest[ERASED_STATE] != manifest["state"]
     deleted = {
         folder.path(place.name).name: what
         for pattern, what in _DELETED.items()
         for place in sorted(folder.root.glob(pattern))
+        if not (trained_since and pattern in _OF_TRAINING)
     }
     committed = {entry["at"] for entry in manifest.get("committed", ())}
     for attempt in sorted(folder.path("outcomes").glob("*")):
@@ -172,17 +185,42 @@ def _plan(folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun) -> Er
         for file in sorted(place.iterdir()):
             if folder.path(f"{at}/{file.name}").name not in _KEPT_OF_REQUEST:
                 deleted[f"{at}/{file.name}"] = "details of a committed request"
-    for file in _cache_files(run):
-        deleted[str(file)] = "all cached features of this extractor, also of other runs"
-    receipt = _receipt(folder, run)
+    foreign = _foreign_files(folder)
+    if again and not deleted and folder.path(RECEIPT).is_file():
+        issued = folder.read_text(RECEIPT)
+        if all(foreign_file_line(name) in issued for name in foreign):
+            return Erasure(folder=folder.root, deleted={}, rewritten={}, receipt=issued)
+    if deleted or not again:
+        for file in _cache_files(run):
+            deleted[str(file)] = "all cached features of this extractor, of any run"
+    rewritten = {RECEIPT: "with today's date and the present files"}
+    if not again:
+        rewritten = dict(_REWRITTEN)
+        if _experiment_without_names(folder, run) is not None:
+            rewritten |= dict.fromkeys(_CONFIGS, "without forgotten ids and labels")
+    day = datetime.now(UTC).date().isoformat()
+    receipt = receipt_text(run, folder.name, day, foreign)
     return Erasure(
-        folder=folder.root, deleted=deleted, rewritten=_REWRITTEN, receipt=receipt
+        folder=folder.root, deleted=deleted, rewritten=rewritten, receipt=receipt
     )
 
 
-def _execute(
-    folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun, plan: Erasure
-) -> None:
+def _experiment_without_names(
+    folder: RunFolder, run: TrainedRun
+) -> dict[str, Any] | None:
+    """Return the experiment as it is to be stored; None if it has nothing to lose."""
+    toml, json = map(folder.path, _CONFIGS)
+    if not (toml.is_file() or json.is_file()):
+        return None
+    config = folder.read_json(json.name) if json.is_file() else read_config_file(toml)
+    erased = ErasedNames(run.data).in_experiment(config)
+    return None if erased == config else erased
+
+
+def _rewrite_files(
+    folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun
+) -> dict[str, Any]:
+    """Rewrite the files that stay; return the manifest that completes the erasure."""
     personal = _remaining_personal_state(run)
     after = _erased_manifest(folder, manifest, run)
     after["personal"] = personal_digest(personal)
@@ -197,14 +235,12 @@ def _execute(
     kinds = ("committed", "joined")
     events = [row for row in folder.records() if row.get("what") in kinds]
     folder.write_bytes("results.jsonl", encode_lines("results.jsonl", events))
-    _rewrite_refusals(folder, run)
-    for path in plan.deleted:
-        _delete(folder.root / path)
+    if (config := _experiment_without_names(folder, run)) is not None:
+        folder.write_text("config.toml", to_toml(config))  # the other marks it as done
+        folder.write_json("config.json", config)
     for entry in manifest.get("committed", ()):
         _rewrite_certificate(folder, f"{entry['at']}/certificate.json")
-    folder.remove_leftovers()
-    folder.write_text(RECEIPT, plan.receipt)
-    write_manifest(folder, after)
+    return after
 
 
 def _erased_manifest(
@@ -215,8 +251,9 @@ def _erased_manifest(
     )
     data[RETAINED].pop(DEPARTED_TESTS, None)
     return {key: x for key, x in manifest.items() if key not in ("final", ERASING)} | {
-        ERASED: len(run.carried_out),
-        "data": data,
+        ERASED: _committed_requests(run),
+        ERASED_STATE: manifest["state"],
+        "data": ErasedNames(run.data).in_data_entry(data),
         "record": None,
         "info": {key: x for key, x in manifest["info"].items() if key in _KEPT_INFO},
         "committed": [
@@ -284,41 +321,7 @@ def _delete(place: Path) -> None:
         sync_folder(place.parent)
 
 
-def _receipt(folder: RunFolder, run: TrainedRun) -> str:
-    """Return the receipt; it is the same however often erasure was interrupted."""
-    foreign = [
-        f"{place.name} in this folder, which is not one of the run's own files"
-        for place in sorted(folder.root.iterdir())
-        if not any(map(place.match, (*_KEPT, *_DELETED, ".*.tmp-*")))
-    ]
-    cached = run.data.transform is not None and run.data.transform.cache_key
-    scaled = run.data.preprocessing and run.data.preprocessing.statistics
-    files, *others = _NOT_REACHED
-    if FIRST in (run.data.recipe or ()):
-        files += f"; but {JOINED_ROWS}"
-    sections = {
-        "Committed requests, and the guarantee for the models that remain": list(
-            _describe_requests(run)
-        ),
-        "Erased": [*_ERASED, *(["the extractor's feature cache"] if cached else [])],
-        "Kept": [
-            "the current models, the settings, the privacy ledger and the certificates",
-            "the requests, with their peers, sample positions and stated reasons",
-            *(["the retained samples of peers that joined"] if run.joins else []),
-            *(["the means and deviations of the table's columns"] if scaled else []),
-        ],
-        "Not reached": [files, *others, *foreign],
-    }
-    lines = [f"Erasure receipt of the run {folder.name}"]
-    for title, items in sections.items():
-        lines += ["", f"{title}:", *(f"- {item}" for item in items)]
-    return "".join(f"{validate.strip_control_chars(line)}\n" for line in lines)
-
-
-def _describe_requests(run: TrainedRun) -> Iterator[str]:
-    for past, known in zip(run.carried_out, run.certificates, strict=True):
-        claim = "no stored certificate, so the models may still depend on them"
-        if known is not None:
-            claim = f"{known.status.replace('_', ' ')}, by {known.method}"
-        count = sum(past.rows.values())
-        yield f"{past.request_id}, {count:,} sample{'s' * (count != 1)}: {claim}"
+def _foreign_files(folder: RunFolder) -> list[str]:
+    own = (*_KEPT, *_DELETED, ".*.tmp-*")
+    places = sorted(folder.root.iterdir())
+    return [place.name for place in places if not any(map(place.match, own))]

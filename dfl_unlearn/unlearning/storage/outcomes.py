@@ -18,7 +18,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import personal_digest
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
+from dfl_unlearn.engine.trained_run import HELD_OUT, TrainedRun, state_digest
 from dfl_unlearn.errors import MissingInputError, RefusedError, StoreCorruptError
 from dfl_unlearn.simulation.folder.commit_request import (
     finish_commit,
@@ -28,11 +28,15 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     stored_platforms,
     with_this_platform,
 )
+from dfl_unlearn.simulation.folder.format_version import write_manifest
 from dfl_unlearn.simulation.folder.joined_peers import (
     initial_peers_data,
     retained_joins,
 )
-from dfl_unlearn.simulation.folder.retained_data import retained_entry
+from dfl_unlearn.simulation.folder.retained_data import (
+    retained_entry,
+    store_retained_entry,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -131,7 +135,7 @@ def commit_outcome(
         >>> int(run.data.retained[3])
         0
     """
-    if outcome.request.is_nothing:
+    if outcome.request.is_nothing and not outcome.request.test_items:
         return outcome.run
     if keep_checkpoints is None:
         keep_checkpoints = outcome.keep_checkpoints
@@ -146,13 +150,15 @@ def commit_outcome(
             "outcome: must be of a run with a folder, got one in memory; use "
             "outcome.as_run() there"
         )
+    if outcome.request.is_nothing:
+        return _commit_held_out(outcome, RunFolder(outcome.run.folder))
     ahead = outcome.as_run().ahead  # raises if a peer is still pending
     # A record is valid only for the topology on which it was made.
     keeps_record = keep_checkpoints and not outcome.request.leaves
     folder = RunFolder(outcome.run.folder)
     with folder.locked():
         manifest, present = read_manifest_and_state(folder)
-        _check_not_stale(folder, outcome, present, stored_ledger_head(manifest))
+        _check_not_stale(folder, outcome, present, manifest)
         place = _ensure_saved(outcome, folder)
         platforms = stored_platforms(folder.read_json(f"{place}/{ATTEMPT}"))
         info = with_this_platform(manifest["info"], platforms)
@@ -204,6 +210,19 @@ def commit_outcome(
     return read_run(folder.root, data=outcome.run.data, model=outcome.run.model)
 
 
+def _commit_held_out(outcome: Outcome, folder: RunFolder) -> TrainedRun:
+    """Mark test samples as forgotten; the models and their files stay as they are."""
+    after = outcome.as_run()
+    with folder.locked():
+        manifest, present = read_manifest_and_state(folder)
+        _check_not_stale(folder, outcome, present, manifest)
+        data = initial_peers_data(manifest, after.data)
+        entry = store_retained_entry(folder, manifest["data"], data)
+        info = {**manifest["info"], HELD_OUT: after.info[HELD_OUT]}
+        write_manifest(folder, {**manifest, "data": entry, "info": info})
+    return read_run(folder.root, data=outcome.run.data, model=outcome.run.model)
+
+
 def _uncovered_releases(outcome: Outcome, folder: RunFolder, at: str) -> list[str]:
     """Return the files of releases that could reveal more than the certificate allows.
 
@@ -229,13 +248,15 @@ def _check_not_stale(
     folder: RunFolder,
     outcome: Outcome,
     present: PeerState,
-    noted: tuple[int, str] | None,
+    manifest: Mapping[str, Any],
 ) -> None:
-    """Reject an attempt whose base state or ledger differs from the folder's."""
+    """Reject an attempt whose base state or history differs from the folder's."""
+    noted = stored_ledger_head(manifest)
     head = PrivacyLedger.load(folder.path(LEDGER), expected_head=noted).entries
     if (
         state_digest(present) != state_digest(outcome.run.state)
         or outcome.ledger.entries[: len(head)] != head
+        or manifest["info"].get(HELD_OUT) != outcome.run.info.get(HELD_OUT)
     ):
         raise RefusedError(
             f"{folder.root}: must not have changed since the attempt was made, got "

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core.files.atomic_write import sync_folder
+from dfl_unlearn.data.joined_peers import Identities
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.personal_state import flatten_personal_state, personal_digest
@@ -134,6 +135,7 @@ def _rebuild_checkpoint(lost: UnfinishedRun, execution: ExecutionConfig) -> None
                 data.local(join.peer),
                 None if join.before.server else join.neighbors,
                 name=lost.topology.labels[join.peer],
+                ids=Identities.of(data, join.peer).ids,
             )
         if k < len(requests):
             run = advanced(run, int(committed[k]["round"]))

@@ -109,9 +109,10 @@ def test_two_worlds_differ_only_in_the_released_models_after_noise(tmp_path, pol
         "state/final.safetensors",
         "manifest.json",
         "done.json",
+        "erasure-receipt.txt",  # it has the models' digest
     }
     one, other = (json.loads((p / "manifest.json").read_text()) for p in places)
-    assert {key for key in one if one[key] != other[key]} == {"state"}
+    assert {key for key in one if one[key] != other[key]} == {"state", "erased_state"}
 
 
 def experiment_on(table, name="run"):

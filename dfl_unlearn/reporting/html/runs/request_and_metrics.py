@@ -26,7 +26,8 @@ def request_section(view: ResultsView) -> Html:
             continue
         shown.add(request)
         if request.is_nothing:
-            parts.append(h.tag("p", "No request: the models are unchanged."))
+            why = "Only held-out records" if request.test_items else "No request"
+            parts.append(h.tag("p", f"{why}: the models are unchanged."))
             continue
         size, held = request.size(view.run.data), view.run.data.retained
         owned = int(held[list(request.peers)].sum())
@@ -50,7 +51,7 @@ def request_section(view: ResultsView) -> Html:
         ]
         if request.kind == "peer":
             facts.append(("Afterwards", _DEPARTURES[request.departure]))
-        if request.coalesced:
+        if request.coalesced and not request.is_records:
             facts.append(
                 (
                     "Coalesced",

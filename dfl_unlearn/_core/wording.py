@@ -1,0 +1,18 @@
+"""Counts and abbreviated lists for messages."""
+
+from collections.abc import Sequence
+
+from dfl_unlearn._core import validate
+
+_FEW = 5
+
+
+def first_few(items: Sequence[object], *, quoted: bool = False) -> str:
+    """Join the first items, and count the rest."""
+    text = ", ".join(map(validate.safe_repr if quoted else str, items[:_FEW]))
+    return text if len(items) <= _FEW else f"{text} and {len(items) - _FEW:,} more"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with its noun, e.g. ``1,200 samples``."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"

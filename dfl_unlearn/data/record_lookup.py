@@ -1,0 +1,275 @@
+"""Lookup of the records and the class that a forget request names."""
+
+import math
+import numbers
+import re
+import unicodedata
+from collections.abc import Iterable, Mapping, Sequence, Set
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.wording import counted, first_few
+from dfl_unlearn.data.labels import Value, is_erased
+from dfl_unlearn.data.peer_data import REMOVED, PeerData
+from dfl_unlearn.data.source_records import Index, Texts, id_text
+from dfl_unlearn.errors import InvalidForgetSetError
+
+Mask = NDArray[np.bool_]
+
+
+def validated_ids(ids: Any) -> tuple[str, ...]:
+    """Return ids as distinct texts, in the order given."""
+    if hasattr(ids, "numpy"):
+        ids = ids.detach().cpu().numpy() if hasattr(ids, "detach") else ids.numpy()
+    if getattr(ids, "ndim", 1) != 1:  # a scalar, or a column
+        ids = np.asarray(ids)
+        ids = ids.reshape(-1) if ids.size == max(ids.shape, default=1) else ids
+    several = isinstance(ids, Iterable) and not isinstance(ids, str | bytes | Mapping)
+    texts = []
+    for value in ids if several else [ids]:
+        value = value.item() if hasattr(value, "detach") and not value.ndim else value
+        if (text := id_text(value)) is None:
+            raise InvalidForgetSetError(
+                f"ids: must be texts or exact integers, got {validate.safe_repr(value)}"
+                "; list the ids or positions, e.g. numpy.flatnonzero(mask) for a mask"
+            )
+        texts.append(text)
+    if not texts:
+        raise InvalidForgetSetError(
+            "ids: must name at least one record, got none; there is nothing to forget"
+        )
+    return tuple(sorted(set(texts)) if isinstance(ids, Set) else dict.fromkeys(texts))
+
+
+def validated_label(label: Any) -> Value:
+    """Return a label as a string or an integer, which is how classes hold them."""
+    label = label.item() if getattr(label, "ndim", 1) == 0 else label
+    if isinstance(label, str):
+        return str(label)
+    if isinstance(label, numbers.Integral) or (
+        isinstance(label, float) and label.is_integer()
+    ):
+        return int(label)
+    raise InvalidForgetSetError(
+        f"label: must be a string or an integer, got {validate.safe_repr(label)}; give "
+        "one class as it appears in the labels"
+    )
+
+
+def class_with_label(data: PeerData, label: Value) -> int:
+    """Return the index of the class with a label; 3 and "3" are the same label."""
+    if not data.num_classes or data.label_columns:
+        raise InvalidForgetSetError(
+            "label: must be left out for a regression or several labels per sample, "
+            f"got {validate.safe_repr(label)}; name the samples with "
+            "ForgetRequest.records"
+        )
+    classes: Sequence[Value] = data.classes or range(data.num_classes)
+    spellings: list[Value] = [label, str(label), _normalized(str(label))]
+    if isinstance(label, str):
+        truth = {"false": 0, "true": 1}.get(label.casefold())
+        number = _integer(label) if truth is None else truth
+        spellings += [] if number is None else [number]
+    for spelling in spellings:
+        if spelling in classes and not is_erased(spelling):
+            return classes.index(spelling)
+    raise InvalidForgetSetError(
+        f"label: must be one of {validate.safe_repr(tuple(classes[:20]))}"
+        f"{' and others' * (len(classes) > 20)}, got {validate.safe_repr(label)}; give "
+        "the class as it appears in the labels"
+    )
+
+
+def locate_records(data: PeerData, ids: Sequence[str]) -> tuple[Mask, Index]:
+    """Return the mask of the records' training samples, and their ``test_items``.
+
+    Raises:
+        InvalidForgetSetError: If an id is unknown or already forgotten, or the run uses
+            none of the records.
+    """
+    (train, test), known = _keys(data), _known_keys(data, ids)
+    keys = known.values()
+    tested = data.test_owners != REMOVED
+    tested[tested] = ~data.forgotten_tests
+    used, held = {*train.tolist(), *test.tolist()}, {*train[data.keep].tolist()}
+    held |= {*test[tested].tolist()}
+    if gone := [x for x in ids if known[x] in used and known[x] not in held]:
+        raise InvalidForgetSetError(
+            f"ids: must be records that are still there, got {_quoted(gone)}, which "
+            "an earlier request has forgotten; leave them out"
+        )
+    unused = [x for x in ids if known[x] not in used]
+    if unused and (reason := _untraced_samples(data)):
+        raise InvalidForgetSetError(
+            f"ids: must be rows that can be traced, got {_quoted(unused)}, which may "
+            f"be among {reason}; find them in data.origin, or leave them out"
+        )
+    if len(unused) == len(ids):
+        raise InvalidForgetSetError(
+            f"ids: must name a record that the run uses, got {_quoted(unused)}, which "
+            "no peer trains or tests on; there is nothing to unlearn"
+        )
+    return _among(train, keys) & data.keep, np.flatnonzero(_among(test, keys) & tested)
+
+
+def class_index_warning(data: PeerData, index: int) -> str:
+    """Return a warning if a class's label differs from its index, else ""."""
+    classes = data.classes or ()
+    if index >= len(classes) or str(classes[index]) == str(index):
+        return ""
+    return (
+        f"class {index} is the one with the label {validate.safe_repr(classes[index])}"
+        "; to name a class by its label, use class_(label=...) or --label"
+    )
+
+
+def record_warnings(data: PeerData, ids: Sequence[str]) -> tuple[str, ...]:
+    """Return what the user may not expect of a request for records; no id is named."""
+    records = data.source_records
+    known, (train, test) = _known_keys(data, ids), _keys(data)
+    warnings = []
+    if unused := len(set(known.values()) - {*train.tolist(), *test.tolist()}):
+        warnings.append(
+            f"no peer trains or tests on {unused:,} of the "
+            f"{counted(len(known), 'record')} named"
+        )
+    if records.ids is None:
+        return (*warnings, records.caveat) if records.caveat else tuple(warnings)
+    named = set(map(_loosely, ids))
+    others = set(train[data.keep].tolist()).difference(ids)
+    if similar := sum(_loosely(other) in named for other in others):
+        warnings.append(
+            f"not forgotten: {counted(similar, 'other id')} differing from a named one "
+            "only in case, spaces or leading zeros"
+        )
+    return tuple(warnings)
+
+
+def describe_held_out(items: Sequence[int], data: PeerData) -> str:
+    """Name the records of some test samples, and say what becomes of them."""
+    records, tests = data.source_records, list(items)
+    named = (
+        describe_rows(records.test_origin[tests], data)
+        if records.test_ids is None
+        else describe_ids(records.test_ids[tests])
+    )
+    count = counted(len(tests), "test sample")
+    return f"{named}; no peer trained on {count}, which erase removes"
+
+
+def describe_ids(ids: Iterable[str]) -> str:
+    """Name the first few distinct ids, e.g. ``ids 'A', 'B'``."""
+    distinct = list(dict.fromkeys(ids))
+    return f"id{'s' * (len(distinct) > 1)} {first_few(distinct, quoted=True)}"
+
+
+def describe_rows(origin: Iterable[int], data: PeerData) -> str:
+    """Name the first few positions, e.g. ``rows 3, 7 of the table, counted from 0``."""
+    rows, records = np.unique(list(origin)), data.source_records
+    joined = ", and samples that joined" if rows[-1] >= records.rows else ""
+    return (
+        f"row{'s' * (len(rows) > 1)} {first_few(rows.tolist())} of {records.name}"
+        f"{joined}, counted from 0"
+    )
+
+
+def _keys(data: PeerData) -> tuple[Index | Texts, Index | Texts]:
+    """Return the id or else the position of each training and each test sample."""
+    records, ids = data.source_records, data.ids
+    if ids is None:
+        return data.origin, records.test_origin
+    unnamed = np.full(len(records.test_origin), "", object)
+    return ids, unnamed if records.test_ids is None else records.test_ids
+
+
+def _known_keys(data: PeerData, ids: Sequence[str]) -> dict[str, Any]:
+    """Return the value among ``_keys`` of each id; reject those not in the source."""
+    records = data.source_records
+    if records.ids is not None:
+        listed = {*records.ids.tolist(), *_keys(data)[1].tolist()}
+        if unknown := [x for x in ids if x not in listed]:
+            raise InvalidForgetSetError(_unknown_ids_message(unknown, listed, data))
+        return {x: x for x in ids}
+    if records.ambiguous:
+        raise InvalidForgetSetError(
+            f"ids: must be positions in one source, got {_quoted(ids)} for peers whose "
+            "samples were selected from several datasets; give each peer a "
+            "torch.utils.data.Subset of the same dataset object, or use "
+            "ForgetRequest.samples"
+        )
+    rows = max(records.rows, int(data.origin.max()) + 1)
+    positions = {x: _integer(x) for x in ids}
+    if unknown := [x for x, k in positions.items() if k is None or not 0 <= k < rows]:
+        raise InvalidForgetSetError(
+            f"ids: must be positions in {records.name}, from 0 to {rows - 1}, got "
+            f"{_quoted(unknown)}; to name records by a column, train with "
+            "from_table(..., id=...)"
+        )
+    return positions
+
+
+def _unknown_ids_message(unknown: list[str], listed: set[str], data: PeerData) -> str:
+    column = data.source_records.id_column
+    remedy = "correct them, or leave out those that are already forgotten"
+    if near := sorted(x for x in listed if x and _loosely(x) == _loosely(unknown[0])):
+        remedy = f"did you mean {validate.safe_repr(near[0])}?"
+    elif unknown == [column]:
+        remedy = "remove the header from the list"
+    return (
+        f"ids: must be values of the column {validate.safe_repr(column)}, got the "
+        f"unknown {_quoted(unknown)}; {remedy}"
+    )
+
+
+def _untraced_samples(data: PeerData) -> str:
+    """Name the samples that may come from the source without a known position."""
+    if data.ids is not None:
+        return ""
+    if (data.keep & (data.origin >= data.source_records.rows)).any():
+        return "the samples of a peer that joined"
+    apart = data.own_tests is not None and (data.test_owners < 0).all()
+    return "the peers' own test sets" if apart else ""
+
+
+def check_text_is_anonymous(ids: Sequence[str], **texts: str) -> None:
+    """Reject an id in the texts that certificates and the ledger keep for good."""
+    for name, text in texts.items():
+        for each in (x for x in ids if x in text):
+            whole = re.search(rf"(?<![^\W_]){re.escape(each)}(?![^\W_])", text)
+            if whole and (not each.isdecimal() or len(each) > 3 or each == text):
+                raise InvalidForgetSetError(
+                    f"{name}: must not contain a record's id, got "
+                    f"{validate.safe_repr(text)}; erase keeps this text: use a ticket "
+                    "number instead"
+                )
+
+
+def _among(keys: Index | Texts, wanted: Iterable[Any]) -> Mask:
+    named = set(wanted)
+    return np.array([key in named for key in keys.tolist()], np.bool_)
+
+
+def _integer(text: str) -> int | None:
+    """Parse an integer, also in the notation of ``numpy.savetxt``."""
+    with suppress(ValueError):
+        number = float(text.replace("_", "?"))
+        if math.isfinite(number) and number.is_integer() and abs(number) < 2**53:
+            return int(number)
+    return None
+
+
+def _normalized(text: str) -> str:
+    return unicodedata.normalize("NFC", text).strip()
+
+
+def _loosely(text: str) -> str:
+    plain = "".join(unicodedata.normalize("NFKC", text).split()).casefold()
+    return plain.removesuffix(".0").lstrip("0")
+
+
+def _quoted(ids: Sequence[str]) -> str:
+    return first_few(ids, quoted=True)

@@ -1,0 +1,86 @@
+"""Descriptions of forget requests.
+
+Only ``describe_records`` names ids. No certificate, report or stored file uses it.
+"""
+
+from collections.abc import Sequence
+
+from dfl_unlearn._core import peer_names, validate
+from dfl_unlearn._core.wording import counted, first_few
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.record_lookup import (
+    describe_held_out,
+    describe_ids,
+    describe_rows,
+)
+
+
+def describe_request(
+    request: ForgetRequest, labels: Sequence[str], data: PeerData | None = None
+) -> str:
+    """Describe a forget set briefly, e.g. ``all data of peer 3 (bob)``."""
+    if request.is_nothing:
+        return "no training sample" if request.test_items else "nothing"
+    if request.selection == "records":
+        return counted(len(request.ids), "record")
+    if request.selection == "poisoned":
+        return "the poisoned samples"
+    owners = "each peer in turn" if request.kind == "peer" else "all peers"
+    if request.peers:
+        owners = describe_peers(request.peers, labels)
+    if request.is_whole_peers and not peer_names.has_names(labels):
+        return f"all data of peers {first_few(request.peers)}"
+    if request.is_whole_peers:
+        return f"all data of {owners}"
+    if request.kind == "peer":
+        leaving = request.leaves and request.selection == "given"
+        return f"all data of {'departing ' if leaving else ''}{owners}"
+    if request.kind == "class":
+        return f"{describe_class(request, data)} of {owners}"
+    if request.about_graph:
+        return f"{request.kind.replace('_', ' ')} of {owners}"
+    if not request.items:
+        return f"{request.fraction:g} of the samples of {owners}"
+    return f"{counted(request.group_size, 'sample')} of {owners}"
+
+
+def describe_peers(peers: Sequence[int], labels: Sequence[str]) -> str:
+    """Name one peer or the first few; several without names are only counted."""
+    if len(peers) == 1:
+        return peer_names.format_peer(labels, peers[0])
+    if not peer_names.has_names(labels):
+        return f"{len(peers)} peers"
+    return f"peers {first_few([peer_names.format_peer_id(labels, i) for i in peers])}"
+
+
+def describe_class(request: ForgetRequest, data: PeerData | None) -> str:
+    """Name a request's class by its label, and by its index where that differs."""
+    index, label = request.class_id, request.label
+    if index is None:
+        return f"label {validate.safe_repr(label)}"
+    if data is None or data.classes is None or index >= data.num_classes:
+        return f"class {index}"
+    return f"label {validate.safe_repr(data.classes[index])} (class {index})"
+
+
+def describe_records(request: ForgetRequest, data: PeerData) -> dict[str, str]:
+    """Name the records of a resolved request, for the user who made it.
+
+    Returns:
+        ``records``, the ids and source rows of the forget set, and ``held out``, those
+        of the test samples; each only if there are any.
+    """
+    lines = {}
+    if not request.is_nothing and not request.about_graph:
+        gone, ids = request.mask(data), data.ids
+        text = describe_rows(data.origin[gone], data)
+        if ids is not None:
+            text = f"{describe_ids(ids[gone])}; {text}"
+            named = set(ids[gone])
+            if others := sum(x in named for x in ids[data.keep & ~gone]):
+                text += f"; {counted(others, 'other row')} with these ids retained"
+        lines["records"] = text
+    if request.test_items:
+        lines["held out"] = describe_held_out(request.test_items, data)
+    return {key: validate.strip_control_chars(text) for key, text in lines.items()}

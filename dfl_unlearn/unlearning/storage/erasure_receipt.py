@@ -1,0 +1,123 @@
+"""The receipt of an erasure, written for an auditor. It names no id and no label."""
+
+from collections.abc import Iterator, Sequence
+
+import dfl_unlearn
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn._core.wording import counted
+from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.data.joined_peers import FIRST
+from dfl_unlearn.engine.trained_run import HELD_OUT, TrainedRun, state_digest
+from dfl_unlearn.simulation.folder.feature_verification import transform_tensors
+from dfl_unlearn.simulation.folder.retained_data import JOINED_ROWS
+
+_ERASED = (
+    "checkpoints, the training record, influence traces and retrained references",
+    "trials; of committed requests, the evidence, releases, messages and audits",
+    "unreleased models, stored curvature and the state of unlearning methods",
+    "losses, metrics, tables, figures, the report and the log",
+    "hashes of forgotten samples and of earlier models",
+    "the ids of forgotten records, and class labels that no remaining sample has",
+)
+_KEPT = (
+    "the current models, the settings, the privacy ledger and the certificates",
+    "the requests, with their peers, sample positions and stated reasons",
+    "the names of all peers, and a checksum of each retained sample",
+)
+_FILES = "your data files: you can now delete or overwrite the forgotten samples there"
+_NOT_REACHED = (
+    "copies and backups of this folder, and blocks that the file system has freed",
+    "your experiment files, lists of ids, shell history and saved output",
+    "the other cases, tables and shared trainings of a sweep",
+    "models and messages that peers or running programs still hold in memory",
+    "features cached for other extractors or on other machines",
+)
+
+
+def foreign_file_line(name: str) -> str:
+    """Return what a receipt says of a file that erasure leaves alone."""
+    line = f"{name} in this folder, which is not one of the run's own files"
+    return validate.strip_control_chars(line)
+
+
+def receipt_text(run: TrainedRun, name: str, day: str, foreign: Sequence[str]) -> str:
+    """Return the receipt for the folder ``name``, which also has ``foreign`` files."""
+    data = run.data
+    tests = 0 if data.test_dropped is None else int(data.test_dropped.sum())
+    erased = {
+        "the extractor's feature cache": data.transform and data.transform.cache_key,
+        f"{counted(tests, 'test sample')} of forgotten records": tests,
+    }
+    kept = {
+        "the retained samples of peers that joined": run.joins,
+        "the means and deviations of the table's columns": data.preprocessing
+        and data.preprocessing.statistics,
+        "the mean features of the original test set, and those of its first samples": (
+            tests and "probe" in transform_tensors(data)
+        ),
+    }
+    files = f"{_FILES}; but {JOINED_ROWS}" if FIRST in (data.recipe or ()) else _FILES
+    lines = [
+        f"Erasure receipt of the run {name}",
+        f"Date: {day} (UTC)",
+        f"Software: dfl_unlearn {dfl_unlearn.__version__}",
+        f"SHA-256 of the resulting models' parameters: {state_digest(run.state)}",
+        "",
+        "Committed requests, and the guarantee for the models that remain:",
+        *_request_lines(run),
+    ]
+    for title, items in {
+        "Erased": [*_ERASED, *filter(erased.get, erased)],
+        "Kept": [*_KEPT, *filter(kept.get, kept)],
+        "Not reached": [files, *_NOT_REACHED, *map(foreign_file_line, foreign)],
+    }.items():
+        lines += ["", f"{title}:", *(f"- {item}" for item in items)]
+    return "".join(f"{validate.strip_control_chars(line)}\n" for line in lines)
+
+
+def _request_lines(run: TrainedRun) -> Iterator[str]:
+    labels = run.topology.labels
+    for past, certificate in zip(run.carried_out, run.certificates, strict=True):
+        head = f"- {past.request_id}, {counted(sum(past.rows.values()), 'sample')}"
+        if certificate is None:
+            yield f"{head}: no certificate, so the models may still depend on them"
+        else:
+            yield f"{head}: {_status(certificate)}, by {certificate.method}"
+        owners = (f"{n:,} of {format_peer(labels, i)}" for i, n in past.rows.items())
+        yield f"  Samples: {', '.join(owners)}"
+        yield from _guarantee_lines(certificate) if certificate else ()
+    for certificate in map(Certificate.from_json, run.info.get(HELD_OUT, ())):
+        yield (
+            f"- {certificate.request_id}, only test samples, on which no peer trained: "
+            f"{_status(certificate)}, without changing the models"
+        )
+        yield from _guarantee_lines(certificate)
+
+
+def _status(certificate: Certificate) -> str:
+    return certificate.status.replace("_", " ")
+
+
+def _guarantee_lines(certificate: Certificate) -> Iterator[str]:
+    """Yield ε and δ, the observers, and each condition that is not proven."""
+    if certificate.status in CLAIMED:
+        epsilon, delta = certificate.epsilon or 0.0, certificate.delta or 0.0
+        yield (
+            f"  Guarantee: ε = {round_up(epsilon):g}, δ = {round_up(delta):g}, against "
+            f"{certificate.audience}"
+        )
+        yield f"  Compared with: {certificate.reference}"
+        yield f"  Not covered: {certificate.summary[2].partition(': ')[2]}"
+    else:
+        yield "  Guarantee: none"
+    notes = {each.name: each.note for each in certificate.assumptions if each.note}
+    for reason in certificate.reasons:
+        note = notes.get(reason.rpartition(": ")[0])
+        yield f"  Condition: {reason}" + (f" ({note})" if note else "")
+    if not certificate.reasons:
+        yield "  Conditions: none beyond the assumptions that hold"
+    limiting = {reason.rpartition(": ")[0] for reason in certificate.reasons}
+    if held := [x.name for x in certificate.assumptions if x.name not in limiting]:
+        yield f"  Assumptions that hold: {'; '.join(held)}"

@@ -1,0 +1,176 @@
+"""Headers, dates, codes and embedding indices of a table are read as what they are."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+from torch import nn
+
+from dfl_unlearn import FlatModel, PeerData, load_run, simulate
+from dfl_unlearn.errors import DataError, InvalidArgumentError
+
+RAW = {"peers": 2, "statistics": "none", "test_share": 0}
+
+
+def numbers():
+    draws = np.random.default_rng(0)
+    columns = (
+        draws.uniform(4, 9, 60).round(2),
+        draws.integers(4, 7, 60),
+        range(60, 0, -1),
+    )
+    return pd.DataFrame(dict(enumerate(columns))).assign(**{"3": np.arange(60) % 2})
+
+
+@pytest.mark.parametrize("row", [0, 8, None])
+@pytest.mark.parametrize("separator", [",", ";", "\t"])
+@pytest.mark.parametrize("above", ["", "A title\n\n", "0,1,2,3\n", "a,b,c,3\n"])
+def test_columns_by_number_lose_no_row(above, separator, row, tmp_path):
+    table = numbers()
+    if row is not None:
+        table.loc[row, 1] = 3
+    text = above + table.to_csv(header=False, index=False)
+    (tmp_path / "t.csv").write_text(text.replace(",", separator))
+    data = PeerData.from_table(tmp_path / "t.csv", 3, **RAW)
+    assert sorted(data.origin) == list(range(60))
+    expected = table.to_numpy()[data.origin]
+    np.testing.assert_allclose(data.store.inputs, expected[:, :3], rtol=1e-6)
+    assert data.store.labels.tolist() == expected[:, 3].tolist()
+
+
+@pytest.mark.parametrize("header", ["a,b,c,y", "1,3,5,10", "a,b"])
+def test_a_row_that_may_be_a_header_is_not_read_as_data(header, tmp_path):
+    table = numbers()
+    table.loc[8, 1] = 3
+    (tmp_path / "t.csv").write_text(
+        f"{header}\n{table.to_csv(header=False, index=False)}"
+    )
+    with pytest.raises(DataError, match="without a header"):
+        PeerData.from_table(tmp_path / "t.csv", 3, **RAW)
+
+
+def test_years_may_name_columns(tmp_path):
+    numbers().set_axis(range(2017, 2021), axis=1).to_csv(
+        tmp_path / "t.csv", index=False
+    )
+    assert len(PeerData.from_table(tmp_path / "t.csv", 2020, **RAW).store) == 60
+
+
+def test_rows_are_counted_as_pandas_counts_them(tmp_path):
+    lines = numbers().to_csv(index=False).split("\n")
+    lines[5:5] = ["", ",,,", "  "]
+    (tmp_path / "t.csv").write_text("\n".join(lines))
+    data = PeerData.from_table(tmp_path / "t.csv", 3, **RAW)
+    expected = pd.read_csv(tmp_path / "t.csv")["2"].to_numpy()[data.origin]
+    assert data.store.inputs[:, 2].tolist() == expected.tolist()
+
+
+DAYS = pd.Series(pd.date_range("2024-01-01", periods=60).repeat(10))
+
+
+@pytest.mark.parametrize(
+    "days",
+    [
+        DAYS,
+        DAYS.dt.date,
+        DAYS.dt.tz_localize("UTC"),
+        DAYS.dt.to_period("D"),
+        DAYS - DAYS[0],
+        *(
+            DAYS.dt.strftime(form)
+            for form in ("%d.%m.%Y", "%m/%d/%y %H:%M", "%d-%b-%Y", "%a, %B %d, %Y")
+        ),
+    ],
+)
+def test_dates_become_categories_only_if_they_are_named(days):
+    table = pd.DataFrame({"day": days, "x": np.sin(range(600)), "y": [0, 1] * 300})
+    for one_hot in (True, False):
+        with pytest.raises(DataError, match=r"date='day'.*its 60 dates"):
+            PeerData.from_table(table, "y", one_hot=one_hot, **RAW)
+    for options in ({"one_hot": ["day"]}, {"one_hot": True, "legacy_cells": True}):
+        data = PeerData.from_table(table, "y", **options, **RAW)
+        assert data.store.inputs.shape[1] == 61
+    assert PeerData.from_table(
+        table[:30], "y", one_hot=True, **RAW
+    ).store.inputs.shape == (30, 4)
+
+
+@pytest.mark.parametrize("codes", [("0x0A", "0x1F", "0xff"), ("0012", "1E34", "2E10")])
+def test_hexadecimal_codes_stay_text(codes, tmp_path):
+    table = pd.DataFrame({"code": codes * 20, "x": np.sin(range(60)), "y": [0, 1] * 30})
+    table.to_csv(file := tmp_path / "t.csv", index=False)
+    assert set(PeerData.from_table(file, "code", **RAW).classes) == set(codes)
+    assert (
+        PeerData.from_table(file, "y", one_hot=True, **RAW).store.inputs.shape[1] == 4
+    )
+    with pytest.raises(DataError, match=f"must hold numbers, got '{codes[0]}'"):
+        PeerData.from_table(file, "y", **RAW)
+
+
+def test_hexadecimal_folder_names_stay_text(tmp_path):
+    table = pd.DataFrame({"code": ["0x0A", "0x1F"] * 30, "x": np.sin(range(60))})
+    table.to_parquet(tmp_path / "t", partition_cols=["code"])
+    assert PeerData.from_table(tmp_path / "t", "code", **RAW).classes == (
+        "0x0A",
+        "0x1F",
+    )
+
+
+def test_a_run_of_an_earlier_version_keeps_its_reading(tmp_path):
+    table = pd.DataFrame({"code": ["0x0A", "0x1F"] * 30, "y": [0, 1, 1] * 20})
+    table.to_csv(file := tmp_path / "t.csv", index=False)
+    data = PeerData.from_table(file, "y", legacy_cells=True, **RAW)
+    run = simulate("complete", data, "logistic", rounds=1, folder=tmp_path / "run")
+    manifest = json.loads((place := run.folder / "manifest.json").read_text())
+    del manifest["data"]["recipe"]["dataset_options"]["legacy_cells"]
+    del manifest["data"]["records"]
+    place.write_text(json.dumps({**manifest, "format": 3}))
+    assert set(load_run(run.folder).data.store.inputs[:, 0].tolist()) == {10, 31}
+
+
+class Items(nn.Module):
+    def __init__(self, index):
+        super().__init__()
+        self.items, self.index = nn.Embedding(50, 2), index
+
+    def forward(self, rows):
+        return self.items(self.index(rows)) * rows[:, :1]
+
+
+def purchases(**options):
+    draws = np.random.default_rng(0)
+    table = pd.DataFrame({"price": draws.normal(30, 5, 200), "item": range(200)}) % 50
+    return PeerData.from_table(
+        table.assign(y=table["item"] % 2), "y", peers=2, **options
+    )
+
+
+@pytest.mark.parametrize("wrap", [False, True])
+@pytest.mark.parametrize(
+    "index",
+    [
+        lambda rows: rows[:, 1].long(),
+        lambda rows: rows[:, 1].long().clamp(0, 49),  # would train without an error
+    ],
+)
+def test_an_embedding_is_not_indexed_by_a_standardized_column(index, wrap):
+    model = (
+        FlatModel.from_module(Items(index), "cross-entropy") if wrap else Items(index)
+    )
+    with pytest.raises(InvalidArgumentError, match=r"'item'.*statistics=\"none\""):
+        simulate("complete", purchases(), model, rounds=1)
+    for statistics in ("none", {"price": (30, 5)}):
+        run = simulate("complete", purchases(statistics=statistics), model, rounds=1)
+        assert run.data.store.inputs[:, 1].max() == 49
+
+
+@pytest.mark.parametrize(
+    "index",
+    [
+        lambda rows: (rows[:, 0] * 0).long(),
+        lambda rows: (rows[:, 0] + 25).long().clamp(0, 49),
+    ],
+)
+def test_other_embeddings_take_a_standardized_table(index):
+    assert simulate("complete", purchases(), Items(index), rounds=1).state.round == 1
