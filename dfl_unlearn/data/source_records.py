@@ -3,6 +3,7 @@
 import numbers
 import unicodedata
 from dataclasses import dataclass, field, replace
+from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
@@ -105,6 +106,8 @@ def id_text(value: object) -> str | None:
         value = value.decode(errors="replace")
     if isinstance(value, str | UUID):
         return unicodedata.normalize("NFC", str(value)).strip() or None
+    if isinstance(value, Decimal) and value.is_finite() and value.adjusted() < 100:
+        return str(int(value)) if value == int(value) else None
     if isinstance(value, float | np.floating):
         exact = abs(float(value)) < 2.0 ** (np.finfo(type(value)).nmant + 1)
         return str(int(value)) if exact and float(value).is_integer() else None

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 import torch
 
-from dfl_unlearn import ForgetRequest, PeerData, load_run, simulate, unlearn
+from dfl_unlearn import ForgetRequest, PeerData, benchmark, load_run, simulate, unlearn
 from dfl_unlearn.errors import DataError
 from dfl_unlearn.experiment import build_parts, read_experiment, read_stored, to_config
 from dfl_unlearn.experiment.sweeps.plan import case_name, case_name_of_config
@@ -97,3 +97,23 @@ def test_a_run_and_an_experiment_of_an_earlier_version_stay_sorted(tmp_path):
     del stored["data"]["partition"]["legacy"]
     assert build_parts(read_stored(stored))[1].origin.tolist() == [2, 5, 9, 0, 3, 7]
     assert case_name(read_stored(stored)) == case_name_of_config(stored)
+
+
+@pytest.mark.long
+def test_a_benchmark_of_an_earlier_version_gets_more_sorted_cases(tmp_path):
+    def run(seeds, **legacy):
+        data = {
+            "use": "digits",
+            "partition": {"use": "lists", "lists": LISTS, **legacy},
+        }
+        request = ForgetRequest.samples(0, [0])
+        options = {"protocols": "retrain", "rounds": 1, "seeds": seeds, "peers": 2}
+        benchmark("complete", data, request=request, folder=tmp_path, **options)
+
+    run([0], legacy=True)
+    plan = json.loads((tmp_path / "sweep.json").read_text())
+    del plan["earlier_inputs"], plan["base"]["data"]["partition"]["legacy"]
+    (tmp_path / "sweep.json").write_text(json.dumps(plan))
+    run([0, 1])
+    firsts = [load_run(case).data.origin[0] for case in tmp_path.glob("cases/*")]
+    assert firsts == [2, 2]

@@ -50,6 +50,13 @@ def test_a_row_that_may_be_a_header_is_not_read_as_data(header, tmp_path):
         PeerData.from_table(tmp_path / "t.csv", 3, **RAW)
 
 
+def test_a_separator_may_end_the_rows_of_a_file_without_a_header(tmp_path):
+    text = numbers().to_csv(header=False, index=False)
+    (tmp_path / "t.csv").write_text(text.replace("\n", ",\n"))
+    data = PeerData.from_table(tmp_path / "t.csv", 3, **RAW)
+    assert data.store.inputs.shape == (60, 3)
+
+
 def test_years_may_name_columns(tmp_path):
     numbers().set_axis(range(2017, 2021), axis=1).to_csv(
         tmp_path / "t.csv", index=False

@@ -162,7 +162,9 @@ def _split_header(
         ][:1]
         widest, line = records[first][0], records[first - 1][1] if first else 0
         if not found and row_kind(widest, records[first + 1 :], columns) == "data":
-            found = [(mark, list(map(str, range(len(widest)))), line)]
+            rows = (x for x, _ in records[first:])
+            width = max(k + 1 for x in rows for k, cell in enumerate(x) if cell)
+            found = [(mark, list(map(str, range(width))), line)]
     if not found:
         raise DataError(
             f"{where}: must have a row with the column names "

@@ -293,6 +293,8 @@ def data_mismatch_remedy(folder: RunFolder, known: Mapping[str, Any]) -> str:
             "; for a run of version 0.2.0, give from_table legacy_cells=True, and the "
             "partition lists legacy=True"
         )
+    elif RECORDS not in known and (known["recipe"] or {}).get("partition") == "lists":
+        remedy += "; for a run of an earlier version, give the partition legacy=True"
     if "features" in (known["recipe"] or {}):
         remedy += (
             "; if samples and extractor are unchanged, another device or batch size "

@@ -93,7 +93,7 @@ _KEPT_INFO = (
     *("arithmetic", "execution", "faults", "noise_self_check", "platforms"),
     *("requests", "versions", CONTINUED, HELD_OUT, IMPORTED),
 )
-_OF_TRAINING = ("ckpt", "record", "log.jsonl")
+_OF_TRAINING = ("ckpt", "record")
 """What training after an erasure adds; it does not depend on the forget sets."""
 
 
