@@ -2,7 +2,8 @@
 Four hospitals, one table
 =========================
 
-Train on heart disease records in their natural units, then unlearn one hospital.
+Train on heart disease records in their natural units, unlearn one hospital, and take a
+patient's deletion request from the id to the receipt.
 
 The data are the four files ``processed.*.data`` of UCI's Heart Disease dataset (Janosi,
 Steinbrunn, Pfisterer and Detrano, 1989, doi 10.24432/C52P4X). Put them into the folder
@@ -11,11 +12,20 @@ Steinbrunn, Pfisterer and Detrano, 1989, doi 10.24432/C52P4X). Put them into the
 
 import os
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import pandas as pd
 
-from dfl_unlearn import ForgetRequest, PeerData, plot, simulate, unlearn
+from dfl_unlearn import (
+    ForgetRequest,
+    PeerData,
+    commit_outcome,
+    load_run,
+    plot,
+    simulate,
+    unlearn,
+)
 
 folder = Path(os.environ.get("DFL_UNLEARN_DATA", "."), "heart")
 columns = ["age", "sex", "cp", "trestbps", "chol"]
@@ -72,6 +82,28 @@ data = PeerData.from_table(
 run = simulate("ring", data, "logistic")
 outcome = unlearn(run, ForgetRequest.whole_peer("va"), "newton-fisher")
 print(outcome)
+
+# %%
+# A deletion request
+# ------------------
+# These records have no ids, so the recipe makes some up. ``records`` finds a patient at
+# any hospital, and the summary names the rows. After the commit, ``erase`` removes the
+# remaining traces from the run's folder. The run then opens without the patient.
+
+patients = table.assign(patient=[f"P-{k:04d}" for k in range(len(table))])
+with TemporaryDirectory() as place:
+    file = Path(place, "patients.csv")
+    patients.to_csv(file, index=False)
+    named = PeerData.from_table(
+        file, "disease", peer="hospital", id="patient", missing="drop"
+    )
+    run = simulate("ring", named, "logistic", folder=Path(place, "study"))
+    outcome = unlearn(run, ForgetRequest.records(["P-0320"]), "newton-fisher")
+    print(outcome)
+    print(commit_outcome(outcome).erase().receipt)
+
+    patients[patients["patient"] != "P-0320"].to_csv(file, index=False)
+    print(load_run(run.folder).data)
 
 # %%
 # New patients

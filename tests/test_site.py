@@ -19,7 +19,8 @@ bs4 = pytest.importorskip("bs4")
 SAYS = {
     "own_graph": r"Medici.*15 peers.*30 peers",
     "own_data": r"\[100 300 200 600\].*east",
-    "hospitals": r"certified, conditional.*certified: ε = 1",
+    "hospitals": r"certified, conditional.*certified: ε = 1.*id 'P-0320'; row 320 "
+    r".*r0, 1 sample: certified.*1 forgotten",
     "own_model": r"newton-fisher[^\n]*heuristic",
     "forget_a_peer": (  # also the figures of the README's example
         r"\(before\) +[78]\d\.\d %.*newton-fisher +0\.\d %.*rr-du[^\n%]* 0\.\d %"
