@@ -130,7 +130,14 @@ def test_files_that_are_named_exist(path):
         if path.name != "adding.md"  # needs plugins; see test_adding.py
     ],
 )
-def test_a_toml_block_is_a_valid_part_of_an_experiment_file(text):
+def test_a_toml_block_is_a_valid_part_of_an_experiment_file(
+    text, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)  # converge = true reads the table that a block names
+    rows = [f"p{k},{'ABCD'[k % 4]},{k % 7},{k / 3}\n" for k in range(80)]
+    (tmp_path / "visits.csv").write_text(
+        "patient,clinic,age,total_UPDRS\n" + "".join(rows)
+    )
     table = {"topology": {"use": "ring", "n": 8}} | tomllib.loads(text)
     table.pop("sweep", None)
     assert read_experiment(table, "block").topology.use == table["topology"]["use"]
