@@ -561,6 +561,22 @@ def certify(
     )
 
 
+def downgrade(certificate: Certificate, violated: Assumption) -> Certificate:
+    """Return a certificate as ``heuristic``, because a further assumption fails."""
+    if certificate.status not in CLAIMED:
+        return certificate
+    return replace(
+        certificate,
+        status="heuristic",
+        epsilon=None,
+        delta=None,
+        nominal_epsilon=certificate.epsilon,
+        nominal_delta=certificate.delta,
+        assumptions=(*certificate.assumptions, violated),
+        reasons=(*certificate.reasons, f"{violated.name}: violated"),
+    )
+
+
 def downgrade_to_pending(
     certificate: Certificate, peers: Sequence[int], text: str
 ) -> Certificate:

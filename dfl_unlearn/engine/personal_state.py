@@ -17,6 +17,8 @@ from dfl_unlearn.errors import StoreCorruptError
 
 PINNED = "pinned-change"
 STATISTICS = "curvature/"
+UNNOISED = "unnoised"
+"""Name of the state's slot that holds corrected models from before their noise."""
 
 Personal = Mapping[int, Mapping[str, Tensor]]
 

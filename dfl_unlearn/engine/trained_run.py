@@ -3,7 +3,7 @@
 import hashlib
 import html
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -19,7 +19,7 @@ from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.files.array_file import read_arrays
 from dfl_unlearn._moved import forward_moved_names
-from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
@@ -60,6 +60,7 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     History,
     local_test_scores,
 )
+from dfl_unlearn.engine.run_events import EVENTS, TRAINS, RunEvent, current_certificates
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
 from dfl_unlearn.engine.state import PeerState
@@ -85,22 +86,16 @@ if TYPE_CHECKING:
 _MOST = 5
 """Maximum number of earlier requests or departed peers that are listed."""
 CONTINUED = "continued"
-"""Key in ``info`` of the number of requests that a join or training has followed."""
+"""Key in ``info`` of format 3: how many requests a join or training has followed."""
 IMPORTED = "imported"
 """Key in ``info`` that marks imported models after they were trained further."""
 HELD_OUT = "held_out_requests"
 """Key in ``info`` of the certificates, as JSON, of requests for test samples only."""
-_REPLACED = "replaced"
-"""Key in ``info`` that marks models that were put in place of the trained ones."""
-
-_MIXED_AGAIN = Assumption(
-    name="no later exchange of models",
-    value="training went on, or a peer joined",
-    source="proven",
-    state="violated",
-    note="the guarantee covers what one peer held or saw, and later models depend on "
-    "those of several; use a joint scope before continuing",
+_NOT_OF_THE_STEPS = frozenset(
+    {"rounds", "record", "evaluate_every", "evaluate_rows", "privacy_budget", "clock"}
+    | {"patience", "threads", "chunk_peers", "kernel", "device"}
 )
+"""Settings that can change without making the earlier rounds another training."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,7 +137,7 @@ class TrainedRun:
         rng: The run's keyed random streams.
         digest: SHA-256 of everything that a repeated run must reproduce.
         folder: The run folder, or None.
-        info: Kernel, threads, versions and timing; informational only.
+        info: Kernel, threads, versions and timing, and the stored form of ``events``.
         carried_out: Forget requests applied to this state, oldest first.
         guard: Withholds messages during an attempt whose guarantee covers all messages.
         ahead: Number of communication rounds without training, by which the network's
@@ -375,17 +370,45 @@ class TrainedRun:
         return standalone_module(self.model, params[self.topology.member(peer)])
 
     @property
+    def events(self) -> tuple[RunEvent, ...]:
+        """What has happened to the models and what each event read, oldest first.
+
+        Example:
+            >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
+            >>> data = PeerData.load("digits", peers=4)
+            >>> run = simulate("ring", data, "logistic", rounds=2)
+            >>> run = unlearn(run, ForgetRequest.whole_peer(1), "retrain").as_run()
+            >>> [event.kind for event in run.train(1).events]
+            ['training', 'request', 'training']
+        """
+        stored = tuple(map(RunEvent.from_json, self.info.get(EVENTS, ())))
+        requests = sum(event.kind == "request" for event in stored)
+        if stored and requests == len(self.carried_out):
+            return stored
+        return _implied_events(self)
+
+    def events_entry(self, *events: RunEvent) -> dict[str, Any]:
+        """Return the entry of ``info`` after further events.
+
+        Rounds and joins alone need none, since the other fields imply them.
+        """
+        known = list(self.events)
+        for event in events:
+            repeated = event.kind == known[-1].kind in ("training", "erasure")
+            known += [] if repeated else [event]
+        if all(event.kind in ("import", "training", "join") for event in known):
+            return {}
+        return {EVENTS: [event.to_json() for event in known]}
+
+    @property
     def certificates(self) -> tuple[Certificate | None, ...]:
         """The certificate of each applied request, as it holds for the present models.
 
-        Joins and training on the retain set are post-processing of all peers' models.
-        A guarantee for a single peer does not survive them, and becomes ``heuristic``.
+        A guarantee becomes ``heuristic`` after any of the run's ``events`` that is not
+        known to be post-processing for it; its reasons name that event.
         """
-        followed = int(self.info.get(CONTINUED, 0))
-        return tuple(
-            _after_more_gossip(past.certificate) if k < followed else past.certificate
-            for k, past in enumerate(self.carried_out)
-        )
+        issued = [past.certificate for past in self.carried_out]
+        return current_certificates(self.events, issued, self.topology.n)
 
     def stages(self) -> list[Stage]:
         """Return the spans of training between joins, as retraining repeats them."""
@@ -427,12 +450,14 @@ class TrainedRun:
         """Return a copy with the given fields replaced.
 
         Replacing the state drops the record, history, folder and digest of the training
-        that produced the old state.
+        that produced the old state. Other models or settings are one of the run's
+        ``events``, and end the guarantees that assume the former ones.
         """
+        if "info" not in changes and (events := _events_of_changes(self, changes)):
+            changes["info"] = {**self.info, **self.events_entry(*events)}
         if "state" in changes:
             changes = {"record": None, "history": None, "folder": None, **changes}
             changes.setdefault("digest", state_digest(changes["state"]))
-            changes.setdefault("info", {**self.info, _REPLACED: True})
         return replace(self, **changes)
 
     def resolved(self, request: ForgetRequest) -> ForgetRequest:
@@ -515,11 +540,10 @@ class TrainedRun:
     @property
     def only_trained(self) -> bool:
         """Whether the models are the result of the run's rounds and joins alone."""
-        if self.carried_out:  # a commit may keep the record
+        if any(event.kind in ("request", "replacement") for event in self.events):
             return False
         # A join drops the record, and only post-processes the neighbours' models.
-        foreign = self.imported or self.info.get(_REPLACED)
-        return self.record is not None or bool(self.joins and not foreign)
+        return self.record is not None or bool(self.joins and not self.imported)
 
     @property
     def averages_by_weights(self) -> bool:
@@ -675,21 +699,47 @@ def state_digest(state: PeerState) -> str:
     return hashlib.sha256(raw_bytes(state.params)).hexdigest()
 
 
-def _after_more_gossip(claim: Certificate | None) -> Certificate | None:
-    """Lower a certificate that covers the models or messages of only one peer."""
-    single = claim is not None and claim.scope in ("release", "view")
-    if claim is None or not single or claim.status not in CLAIMED:
-        return claim
-    return replace(
-        claim,
-        status="heuristic",
-        epsilon=None,
-        delta=None,
-        nominal_epsilon=claim.epsilon,
-        nominal_delta=claim.delta,
-        assumptions=(*claim.assumptions, _MIXED_AGAIN),
-        reasons=(*claim.reasons, f"{_MIXED_AGAIN.name}: violated"),
-    )
+def _implied_events(run: TrainedRun) -> tuple[RunEvent, ...]:
+    """Return the events of a run that stores none; what requests read is unknown."""
+    events = [RunEvent(kind="import", round=0)] if run.imported else []
+    joins, reached = list(run.joins), 0
+
+    def train_until(round: int) -> None:
+        if not events or (round > reached and events[-1].kind in ("import", "join")):
+            events.append(RunEvent(kind="training", round=reached, reads=TRAINS))
+
+    for number, past in enumerate((*run.carried_out, None)):
+        while joins and (joins[0].requests <= number or past is None):
+            train_until(joins[0].round)
+            reached = joins.pop(0).round
+            events.append(RunEvent(kind="join", round=reached, reads=TRAINS))
+        train_until(run.state.round if past is None else past.round)
+        if past is not None:
+            reached = past.round
+            events.append(RunEvent(kind="request", round=reached, reads=None))
+            if number + 1 == run.info.get(CONTINUED):
+                events.append(RunEvent(kind="training", round=reached, reads=TRAINS))
+    return tuple(events)
+
+
+def _events_of_changes(run: TrainedRun, changes: Mapping[str, Any]) -> list[RunEvent]:
+    """Return the events that replacing some fields of a run amounts to."""
+    config, events = changes.get("config", run.config), []
+    if run.state.round and (
+        any(
+            getattr(config, each.name) != getattr(run.config, each.name)
+            for each in fields(run.config)
+            if each.name not in _NOT_OF_THE_STEPS
+        )
+        or changes.get("model", run.model) is not run.model
+        or changes.get("topology", run.topology) is not run.topology
+    ):
+        events.append(RunEvent(kind="settings", round=run.state.round))
+    keep, kept = changes.get("data", run.data).keep, run.data.keep
+    restored = run.carried_out and (keep.shape != kept.shape or (keep & ~kept).any())
+    if "state" in changes or changes.get("personal") or restored:
+        events.append(RunEvent(kind="replacement", round=run.state.round, reads=None))
+    return events
 
 
 def continuation_config(run: TrainedRun) -> SimulationConfig:

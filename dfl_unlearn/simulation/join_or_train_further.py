@@ -29,7 +29,8 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     rows_to_history,
 )
 from dfl_unlearn.engine.rounds.least_squares_backend import is_closed_form
-from dfl_unlearn.engine.trained_run import CONTINUED, IMPORTED, TrainedRun, state_digest
+from dfl_unlearn.engine.run_events import TRAINS, EventKind, RunEvent
+from dfl_unlearn.engine.trained_run import IMPORTED, TrainedRun, state_digest
 from dfl_unlearn.engine.training.curvature_statistics import (
     PREPARATION,
     check_statistics_storable,
@@ -143,7 +144,7 @@ def join_peer(
         history=rows_to_history(rows) if rows else None,
         ledger=run.ledger.fork(),
         digest=state_digest(state),
-        info={**run.info, **_noted(run)},
+        info={**run.info, **_noted(run, "join")},
         personal=without_curvature_statistics(run.personal),
         joins=(*run.joins, join),
     )
@@ -198,10 +199,10 @@ def _plan(
     return TrainingPlan(*inputs, execution, arithmetic, run.joins)
 
 
-def _noted(run: TrainedRun) -> dict[str, Any]:
-    """Return the entries that any further step adds to a run's ``info``."""
-    noted = {CONTINUED: len(run.carried_out), IMPORTED: run.imported}
-    return {key: value for key, value in noted.items() if value}
+def _noted(run: TrainedRun, kind: EventKind) -> dict[str, Any]:
+    """Return the entries that a further step adds to a run's ``info``."""
+    event = RunEvent(kind=kind, round=run.state.round, reads=TRAINS)
+    return run.events_entry(event) | ({IMPORTED: True} if run.imported else {})
 
 
 def _train_in_memory(
@@ -225,7 +226,7 @@ def _train_in_memory(
     )
     return replace(
         trained,
-        info={**run.info, **trained.info, **_noted(run)},
+        info={**run.info, **trained.info, **_noted(run, "training")},
         carried_out=run.carried_out,
         personal=without_curvature_statistics(run.personal) or trained.personal,
         refusals=run.refusals,
@@ -276,7 +277,7 @@ def _store_join(run: TrainedRun, joined: TrainedRun) -> TrainedRun:
             **manifest,
             JOINS: [*manifest.get(JOINS, ()), entry],
             "training": config_to_dict(joined.config),
-            "info": with_this_platform(manifest["info"]) | _noted(run),
+            "info": with_this_platform(manifest["info"]) | _noted(run, "join"),
         }
         if cost := joined.info.get(PREPARATION):
             after["info"][PREPARATION] = cost

@@ -33,8 +33,9 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     recorded_numerics,
     versions,
 )
+from dfl_unlearn.engine.run_events import TRAINS, RunEvent
 from dfl_unlearn.engine.scoring.sampled_estimate import scoring_numerics_entries
-from dfl_unlearn.engine.trained_run import CONTINUED, IMPORTED, TrainedRun, state_digest
+from dfl_unlearn.engine.trained_run import IMPORTED, TrainedRun, state_digest
 from dfl_unlearn.engine.trainers.least_squares import with_least_squares_trainer
 from dfl_unlearn.engine.training.early_stopping import with_fixed_lr_schedule
 from dfl_unlearn.engine.training.loop import TrainingPlan, train
@@ -213,7 +214,7 @@ def extend_in_folder(
         ledger.fork(), plan.config.private, extra, first=first
     )
     training = config_to_dict(replace(plan.config, rounds=finished.config.rounds))
-    info = dict(manifest["info"])
+    info = {**manifest["info"], **finished.events_entry()}
     if "arithmetic" not in info:
         info |= {"arithmetic": _initial_arithmetic(plan), IMPORTED: True}
     ready = {"planned": [], **manifest, "training": training, "info": info}
@@ -452,8 +453,8 @@ def _extend_run(run: UnfinishedRun) -> UnfinishedRun:
         progress = TrainingSnapshot.of(done, config)
         write_checkpoint(folder, progress, run.identity, ledger=ledger.head, keep=2)
         changes = {"ledger": list(ledger.head), "ahead": done.ahead}
-        if done.carried_out:
-            changes["info"] = {**manifest["info"], CONTINUED: len(done.carried_out)}
+        event = RunEvent(kind="training", round=first, reads=TRAINS)
+        changes["info"] = {**manifest["info"], **done.events_entry(event)}
         if not without_curvature_statistics(
             done.personal
         ):  # further training invalidates them

@@ -201,7 +201,7 @@ def _train_in_blocks(
     config = continuation_config(run)
     block = min(block, len(trees), _max_replicas_in_memory(run, config))
     # Other trainers identify peers by index, which stacking would change.
-    alone = why_dsgd_theory_fails(run, despite=_STACKABLE)
+    alone = why_dsgd_theory_fails(run, despite=(*_STACKABLE, "changes"))
     block = 1 if alone else block
     found = []
     with limited_threads(config.blas_threads), deterministic_device(device_of(config)):

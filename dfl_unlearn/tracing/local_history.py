@@ -32,7 +32,7 @@ def peer_training_history(
         states = {0: record.initial} if record.initial is not None else {}
         states |= record.checkpoints
     elif run.carried_out and run.carried_out[0].round:
-        rounds = min(run.carried_out[0].round, run.config.rounds)
+        rounds = min(run.state.round, run.config.rounds)
         rates = np.array([local.rate(t, run.config.rounds) for t in range(rounds)])
     else:
         return None

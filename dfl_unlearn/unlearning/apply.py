@@ -18,10 +18,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.merge_requests import coalesce as coalesce_requests
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.personal_state import (
-    personalized_params,
-    without_curvature_statistics,
-)
+from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.memory_estimate import retraining_memory
 from dfl_unlearn.engine.training.pausable_stopwatch import read_work_clock
@@ -58,9 +55,15 @@ from dfl_unlearn.unlearning.contracts import (
     Outcome,
     UnlearningProtocol,
     label_of,
+    request_event,
     unlearners,
 )
 from dfl_unlearn.unlearning.cost import add_communication_cost
+from dfl_unlearn.unlearning.declared_reads import (
+    charge_older_state_read,
+    charge_samples_read,
+    visible_to,
+)
 from dfl_unlearn.unlearning.empty_request import empty_request_outcome, held_out_outcome
 from dfl_unlearn.unlearning.pairwise_privacy_note import with_pairwise_exposure
 from dfl_unlearn.unlearning.recovery_curve import RecoveryRecorder
@@ -228,6 +231,7 @@ class _UnlearningAttempt:
         identity: Keys the attempt's noise. None in run folders of version 0.1.0, whose
             noise must stay what that version would have drawn.
         storage: The attempt's directory, once it is opened; None in memory.
+        replays: Whether it repeats a finished attempt, and so adds no ledger entry.
     """
 
     run: TrainedRun
@@ -238,6 +242,7 @@ class _UnlearningAttempt:
     keep_checkpoints: bool = False
     identity: Attempt | None = None
     storage: "OutcomeFolder | None" = None
+    replays: bool = False
 
     def execute(self, path: str | Path | None) -> Outcome:
         """Return the outcome, stored in the run folder ``path`` if there is one."""
@@ -283,7 +288,9 @@ class _UnlearningAttempt:
         run, request, protocol = self.run, self.request, self.protocol
         trial = run.ledger.fork()
         trial.attempt = self.identity
-        check_attempt(run.replaced(ledger=trial), request, protocol, label_of(protocol))
+        visible = visible_to(protocol, run.replaced(ledger=trial))
+        check_attempt(visible, request, protocol, label_of(protocol))
+        charge_samples_read(trial, request_event(run, protocol), request.request_id)
         if self.screening is not None:
             self.screening.check(run, request, protocol)
         if isinstance(self.reference, TrainedRun):
@@ -326,15 +333,11 @@ class _UnlearningAttempt:
         """Run and time the protocol on a guarded copy of the run; check its result."""
         protocol, name = self.protocol, unlearners.name_of(self.protocol)
         guard = pre_release_message_guard(ledger, self.request, protocol)
-        run = self.run.replaced(ledger=ledger, guard=guard)
-        if "curvature" not in getattr(protocol, "needs", ()):
-            # They contain the forget set, and this protocol would not reduce them.
-            run = replace(run, personal=without_curvature_statistics(run.personal))
+        run = visible_to(protocol, self.run.replaced(ledger=ledger, guard=guard))
         began = read_work_clock()
         with limited_threads(run.config.threads), phase(label_of(protocol)):
             outcome = protocol.unlearn(run, self.request, self.run.rng)
         cost = replace(outcome.cost, wall_seconds=read_work_clock() - began)
-        outcome.ledger.attempt = None  # later manual entries are not its releases
         bad = ~outcome.state.params.isfinite().all(dim=1)
         if bool(bad.any()):
             raise NumericalError(
@@ -344,6 +347,13 @@ class _UnlearningAttempt:
         check_messages_guarded(outcome, name)
         check_conditions_listed(outcome, name)
         check_custom_averaging(outcome, name)
+        if ledger.ahead or not self.replays:  # earlier versions made no such entries
+            event = request_event(self.run, protocol)
+            charge_older_state_read(
+                outcome.ledger, self.run, event, outcome.certificate
+            )
+            charge_samples_read(outcome.ledger, event, self.request.request_id)
+        outcome.ledger.attempt = None  # later manual entries are not its releases
         return drop_stale_optimizer_state(replace(outcome, run=self.run, cost=cost))
 
     def add_cost_and_peer_status(self, outcome: Outcome) -> Outcome:
@@ -419,7 +429,7 @@ def carried_out_again(
     if keyed:
         before = run.replaced(ledger=ledger)
         ledger.attempt = identify_attempt(before, request, protocol)
-    attempt = _UnlearningAttempt(run, request, protocol)
+    attempt = _UnlearningAttempt(run, request, protocol, replays=True)
     return attempt.add_cost_and_peer_status(attempt.run_protocol(ledger))
 
 

@@ -2,7 +2,7 @@
 
 Two releases that share their noise are not private: an observer of both can subtract
 them. The key of an attempt's noise therefore covers everything that its releases depend
-on, except the data itself: topology, configuration, dataset sizes, earlier requests,
+on, except the data itself: topology, configuration, dataset sizes, earlier events,
 the request, and the protocol with its hyperparameters. Repeating an attempt reproduces
 its release. Datasets that differ only in the forget set get the same noise, so that
 their results can be compared.
@@ -18,13 +18,14 @@ import numpy as np
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.personal_state import UNNOISED
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.linearized_model import LinearizedModel
 from dfl_unlearn.simulation.folder.config_and_request_json import config_to_dict
 from dfl_unlearn.topology.time_varying.explicit_sequence import to_listed_schedule
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.declared_reads import declared_sources, visible_to
 from dfl_unlearn.unlearning.protocol_json import form_of
-from dfl_unlearn.unlearning.protocols.newton.variant_base_class import UNNOISED
 
 
 def identify_attempt(
@@ -47,11 +48,10 @@ def identify_attempt(
     ]
     asked += [request.departure] if request.leaves else []
     carried = tuple(past.request_id for past in run.carried_out)
+    origin = [*_public_provenance(run), *_other_events(run, protocol)]
     return Attempt(
         key=_digest(asked)[:8]
-        + _digest(_public_provenance(run), asked, protocol_settings_json(protocol))[
-            :16
-        ],
+        + _digest(origin, asked, protocol_settings_json(protocol))[:16],
         carried=carried,
         again=tuple(
             (f"peer:{owner}", past.request_id)
@@ -88,6 +88,20 @@ def _public_provenance(run: TrainedRun) -> list[Any]:
     ]
 
 
+def _other_events(run: TrainedRun, protocol: UnlearningProtocol) -> list[Any]:
+    """Describe the events besides rounds, joins and requests that change the input."""
+    reads, events = declared_sources(protocol), run.events
+    kinds = {"settings", "replacement"}
+    if reads is None or "unreleased state" in reads:
+        kinds.add("erasure")
+    described: list[Any] = [
+        (k, event.kind) for k, event in enumerate(events) if event.kind in kinds
+    ]
+    if run.carried_out and visible_to(protocol, run).record is not None:
+        described.append("training record")
+    return described
+
+
 def _describe_input_transforms(run: TrainedRun) -> list[Any]:
     """Describe the fixed input transformations: scale, features, linearization."""
     data, model, found = run.data, run.model, list[Any]()
@@ -104,11 +118,12 @@ def _describe_input_transforms(run: TrainedRun) -> list[Any]:
 
 def _may_use_unreleased_state(run: TrainedRun, protocol: UnlearningProtocol) -> bool:
     """Return whether an attempt may start from state that was never released."""
-    policy = getattr(protocol, "state_policy", "secret_state")
+    reads = declared_sources(protocol)
+    reads_slots = reads is None or "unreleased state" in reads
     return (
         bool(run.personal)
         or run.record is not None  # a commit may keep pre-request states
-        or (UNNOISED in run.state.slots and policy == "secret_state")
+        or (UNNOISED in run.state.slots and reads_slots)
     )
 
 

@@ -2,7 +2,7 @@
 
 import html
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Literal, Protocol
@@ -28,6 +28,7 @@ from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
+from dfl_unlearn.engine.run_events import RunEvent
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import (
     HELD_OUT,
@@ -44,6 +45,7 @@ from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
     requests_with_seeded_noise,
 )
 from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.declared_reads import holds_unreleased_state, sources_read
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.requests.delivery_progress import RequestProgress, Residual
 from dfl_unlearn.unlearning.single_model.interface import (
@@ -281,6 +283,10 @@ class Outcome:
         ahead = self.run.ahead
         if self.progress is not None:
             ahead = self.progress.end - self.state.round
+        event = replace(
+            request_event(self.run, self.protocol),
+            keeps_state=holds_unreleased_state(self.state, self.personal),
+        )
         return self.run.replaced(
             topology=self.topology,
             data=self.run.data.without(self.request),
@@ -288,7 +294,11 @@ class Outcome:
             history=self.run.history,
             ahead=ahead,
             ledger=self.ledger,
-            info={**self.run.info, "requests": self.run.requests + 1},
+            info={
+                **self.run.info,
+                "requests": self.run.requests + 1,
+                **self.run.events_entry(event),
+            },
             carried_out=(*self.run.carried_out, self.carried_out),
             personal=self.personal,
         )
@@ -318,6 +328,8 @@ class UnlearningProtocol(Protocol):
 
     A protocol may define these optional attributes:
 
+    * ``reads``: all that it reads, as a set of ``engine.run_events.Source``. Without
+      it, the protocol ends the guarantees of earlier requests and of private training.
     * ``needs``: the required parts of the training record.
     * ``kinds``: the supported request kinds.
     * ``serves_faults``: whether networks with faults are supported; by default they
@@ -350,6 +362,16 @@ def label_of(protocol: UnlearningProtocol) -> str:
     """Return a protocol's name in tables; ``at-peer.<method>`` for a local method."""
     label: str | None = getattr(protocol, "label", None)
     return unlearners.name_of(protocol) if label is None else label
+
+
+def request_event(run: TrainedRun, protocol: UnlearningProtocol) -> RunEvent:
+    """Return the event of executing a request on a run, as known in advance."""
+    return RunEvent(
+        kind="request",
+        round=run.state.round,
+        reads=sources_read(protocol, run),
+        protocol=label_of(protocol),
+    )
 
 
 protocols: Registry[UnlearningProtocol] = Registry(

@@ -10,8 +10,10 @@ import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
+from dfl_unlearn.engine.run_events import CORRECTS, RunEvent
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.defaults import converging
+from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_budget
 from dfl_unlearn.errors import InvalidArgumentError, RefusedError, UnsupportedModelError
 from dfl_unlearn.models.linearized_model import LinearizedModel
 from dfl_unlearn.simulation.simulator import simulate
@@ -82,6 +84,8 @@ def train_ordinary(
             "depend on: use d-sgd"
         )
     after = outcome.as_run()
+    ledger = after.ledger.fork()
+    spend_training_privacy_budget(ledger, None, 0)  # these rounds have no noise
     retained = after.data.store.inputs[torch.from_numpy(after.data.keep)]
     start = model.point + model.factors(retained).mean() * after.state.mean()
     network = model.network.starting_from(start, saw="these_data")
@@ -89,10 +93,11 @@ def train_ordinary(
         usual = converging(after.data, network)
         config = replace(usual, local=replace(usual.local, warmup=usual.rounds // 3))
     run = simulate(after.topology, after.data, network, config, execution=execution)
+    event = RunEvent(kind="training", round=0, reads=CORRECTS)
     return replace(
         run,
-        ledger=after.ledger.fork(),
+        ledger=ledger,
         refusals=after.refusals,
         carried_out=tuple(replace(past, round=0) for past in after.carried_out),
-        info={**run.info, "requests": after.requests},
+        info={**run.info, "requests": after.requests, **after.events_entry(event)},
     )

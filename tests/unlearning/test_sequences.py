@@ -289,10 +289,12 @@ def test_a_star_sends_the_release_through_its_hub(dissemination):
 
 
 def test_a_peer_that_is_left_out_of_the_charge_is_found(monkeypatch):
-    from dfl_unlearn.unlearning.protocols.newton import pipeline as newton_steps
+    from dfl_unlearn.unlearning.certificates import shared_assumptions
 
     monkeypatch.setattr(
-        newton_steps, "release_recipients", lambda run, request: ("peer:0", "peer:2")
+        shared_assumptions,
+        "release_recipients",
+        lambda run, request: ("peer:0", "peer:2"),
     )
     outcome = unlearn(trained(), REQUESTS["samples"], NEWTON)
     assert mischarged(outcome) == {"peer:3"}

@@ -247,8 +247,7 @@ class PrivacyLedger:
         old = self._book.entries_of_release(release_id)
         noise_owner = old[0].noise_owner if old else owners[0]
         attempt = None if owners[0] == EVERYONE else self.attempt
-        key = "" if attempt is None else attempt.key
-        key = old[0].key if old else key
+        key = old[0].key if old else self._next_key(owners[0])
         stream = f"{noise_purpose}/{noise_owner}/{request_id}/{round}"
         draw = old[0].draw if old else self._book.draws(stream, key)
         name = request_id if noise_purpose == "unlearn-noise" else f"{request_id}/train"
@@ -731,6 +730,16 @@ class PrivacyLedger:
             self._book.entries[at] = entry
         self._open.difference_update(places)
         return tuple(settled)
+
+    def _next_key(self, owner: str) -> str:
+        """Return the attempt's key, unless a replayed entry of training has none."""
+        if self.attempt is None:
+            return ""
+        if owner == EVERYONE and self._ahead:  # as versions up to 0.2.0 wrote it
+            seq, prev = self.head
+            if not decode_entry(self._ahead[0], seq + 1, prev, "ledger").key:
+                return ""
+        return self.attempt.key
 
     def _as_written_before(self, entry: LedgerEntry, offset: int) -> LedgerEntry:
         """Return the entry ``offset`` lines ahead, if only its rounding differs."""

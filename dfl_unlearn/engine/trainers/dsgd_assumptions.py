@@ -31,6 +31,7 @@ Gap = Literal[
     "weights",
     "averaging",
     "joins",
+    "changes",
 ]
 """The ways in which training can deviate from D-SGD; see ``deviations_from_dsgd``."""
 
@@ -58,6 +59,8 @@ def why_dsgd_theory_fails(training: Training, *, despite: tuple[Gap, ...] = ()) 
     found = deviations_from_dsgd(training.config, training.schedule, training.model)
     if getattr(training, "joins", ()):
         found["joins"] = "a peer that joined during training"
+    if any(event.kind == "settings" for event in getattr(training, "events", ())):
+        found["changes"] = "settings that changed after its first rounds"
     return " and ".join(why for gap, why in found.items() if gap not in despite)
 
 

@@ -121,6 +121,18 @@ def statistics_kind(model: FlatModel) -> Kind:
     return "hessian" if dense else "factors"
 
 
+def match_features(statistics: Statistics, run: TrainedRun) -> bool:
+    """Return whether exact sums are those of the features on this machine.
+
+    A stored run's features are extracted again, and another processor rounds them
+    differently. Subtracting those would leave traces of the forget set.
+    """
+    extracted_again = run.data.extractor is not None and "platforms" in run.info
+    if statistics_kind(run.model) != "ridge" or not extracted_again:
+        return True
+    return RidgeSums(**statistics.shared).are_of_retain_set(run.data)
+
+
 def check_model(model: FlatModel) -> None:
     """Reject a model for which no statistics can be stored."""
     kind, got = statistics_kind(model), ""
@@ -192,7 +204,8 @@ def compute_curvature_statistics(
     ``sums`` are those of ``ridge-head``, if training has computed them. Returns the
     statistics and their cost, keyed by the field names of ``Cost``.
     """
-    began, transport = read_work_clock(), Transport(run.topology)
+    guard = None if run.ledger.ahead else run.guard  # a replay sends nothing
+    began, transport = read_work_clock(), Transport(run.topology, guard=guard)
     root, kind = int(run.topology.members[0]), statistics_kind(run.model)
     with limited_threads(run.config.threads):
         if kind == "ridge":

@@ -4,6 +4,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from dfl_unlearn.accounting.amplification_conditions import sampled_gaussian
+from dfl_unlearn.accounting.certified_release import (
+    is_without_noise,
+    record_release_without_noise,
+)
 from dfl_unlearn.accounting.ledger.entries import EVERYONE
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.trainers.interface import PrivateSteps
@@ -18,16 +22,28 @@ TRAINING = "training"
 
 def spend_training_privacy_budget(
     ledger: PrivacyLedger, private: PrivateSteps | None, rounds: int, *, first: int = 0
-) -> None:
+) -> str:
     """Spend the record-level privacy budget of private rounds, if any.
 
     A record belongs to one peer, all of whose messages are covered: an adversary who
     sees all messages of all peers observes one subsampled Gaussian mechanism per round.
     The peers' noise is independent, so the cost of a record does not add up over peers.
+    The account is infinite for a run that has rounds both with and without noise.
+
+    Returns:
+        The key of the attempt in the ledger entry, or "" if there is none.
     """
+    if has_private_account(ledger) if private is None else _began_openly(ledger, first):
+        record_release_without_noise(
+            ledger,
+            TRAINING,
+            EVERYONE,
+            "some rounds of training have no noise",
+            "keep the run's trainer",
+        )
     if private is None:
-        return
-    ledger.charge(
+        return ""
+    entry = ledger.charge(
         TRAINING,
         EVERYONE,
         ("public",),
@@ -46,6 +62,18 @@ def spend_training_privacy_budget(
         noise_purpose="train-noise",
     )
     ledger.commit(TRAINING)
+    return entry.key
+
+
+def has_private_account(ledger: PrivacyLedger) -> bool:
+    """Return whether a ledger bounds the privacy loss of every sample."""
+    entries = [entry for entry in ledger.entries if entry.owner == EVERYONE]
+    return bool(entries) and not any(map(is_without_noise, entries))
+
+
+def _began_openly(ledger: PrivacyLedger, first: int) -> bool:
+    """Return whether the rounds before ``first`` had no noise."""
+    return first > 0 and all(entry.owner != EVERYONE for entry in ledger.entries)
 
 
 def rng_after_request(

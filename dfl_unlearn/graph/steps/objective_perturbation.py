@@ -13,9 +13,9 @@ from torch import Tensor
 from dfl_unlearn.accounting.certificate import (
     Certificate,
     certify,
-    status_from_assumptions,
 )
 from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.accounting.noise.clip_and_add_noise import simulated_unit_noise
 from dfl_unlearn.errors import (
@@ -57,7 +57,7 @@ def update_until_certified(
     personal state, and has no certificate if training used no noise.
     """
     began = time.perf_counter()
-    recipe = task.recipe
+    recipe, rng = task.recipe, rng or RngTree(0)
     if not isinstance(recipe, Logistic):
         raise UnsupportedModelError(
             f"recipe: must be Logistic for {name} on a linear GNN, got "
@@ -80,9 +80,7 @@ def update_until_certified(
         # Under this noise the weights are the exact minimizer. The step thus excludes
         # the previous update's residual and depends only on released weights.
         old = replace(old, noise=noise - old.gradient(weights))
-        noise = _sample_release_noise(
-            task, recipe.noise_std, cap, noise, rng or RngTree(0)
-        )
+        noise = _sample_release_noise(task, recipe.noise_std, cap, noise, rng)
         new = replace(new, noise=noise)
     move, products = first(old, new, weights)
     steps = 1
@@ -104,7 +102,7 @@ def update_until_certified(
         if not left <= allowed:
             raise claim.missed(allowed, f"a residual gradient of {left:.3g} remained")
         certificate, evidence = _record_and_certify(
-            name, claim, task, recipe.noise_std, left
+            name, claim, task, recipe.noise_std, gradient, rng
         )
     return LocalOutcome(
         params=params_with_head(model, weights.numpy()),
@@ -142,26 +140,20 @@ def _sample_release_noise(
 
 
 def _record_and_certify(
-    name: str, claim: HiddenGradient, task: GraphTask, noise_std: float, left: float
+    name: str,
+    claim: HiddenGradient,
+    task: GraphTask,
+    noise_std: float,
+    gradient: Tensor,
+    rng: RngTree,
 ) -> tuple[Certificate, Evidence]:
-    """Record the release in the ledger; return its certificate and evidence."""
+    """Release what the weights reveal: the noise minus the residual ``gradient``."""
     cap, request = claim.cap(noise_std), task.request
     assumptions = [
-        *claim.assumptions(noise_std, left),
+        *claim.assumptions(noise_std, float(gradient.norm())),
         *task.conditions,
     ]
-    task.ledger.charge(
-        request.request_id,
-        f"peer:{task.peer}",
-        ("public",),
-        GaussianMechanism(noise_std=noise_std, sensitivity=cap),
-        group_size=task.delta.size,
-        scope="release",
-        status=status_from_assumptions(assumptions, adaptive=request.adaptive),
-        assumptions=tuple(each.name for each in assumptions),
-    )
-    task.ledger.commit(request.request_id)
-    certificate = certify(
+    statement = certify(
         method=name,
         request_id=request.request_id,
         group_size=task.delta.size,
@@ -182,4 +174,7 @@ def _record_and_certify(
         ),
         adaptive=request.adaptive,
     )
+    guarantee = Guarantee(statement=statement, owners=(f"peer:{task.peer}",))
+    _, certificate = release(-gradient, guarantee, task.ledger, rng)
+    task.ledger.commit(request.request_id)
     return certificate, Evidence.of(name, request.request_id, assumptions)

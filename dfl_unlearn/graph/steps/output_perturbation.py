@@ -14,10 +14,9 @@ from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_from_assumptions,
 )
+from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.errors import InvalidPrivacyParameterError, ResidualExceedsCapError
 from dfl_unlearn.graph.forget import GraphTask
@@ -83,20 +82,7 @@ def add_noise_and_certify(
         *task.conditions,
     ]
     request = task.request
-    noised = GaussianRelease(sensitivity=claim.cap, noise_std=noise_std)(
-        params,
-        ledger=task.ledger,
-        request_id=request.request_id,
-        owner=f"peer:{task.peer}",
-        observers=("public",),
-        rng=rng,
-        group_size=task.delta.size,
-        scope="release",
-        status=status_from_assumptions(assumptions, adaptive=request.adaptive),
-        assumptions=tuple(each.name for each in assumptions),
-    )
-    task.ledger.commit(request.request_id)
-    certificate = certify(
+    statement = certify(
         method=name,
         request_id=request.request_id,
         group_size=task.delta.size,
@@ -118,6 +104,9 @@ def add_noise_and_certify(
         ),
         adaptive=request.adaptive,
     )
+    guarantee = Guarantee(statement=statement, owners=(f"peer:{task.peer}",))
+    noised, certificate = release(params, guarantee, task.ledger, rng)
+    task.ledger.commit(request.request_id)
     return noised, certificate, {"distance_bound": distance, "noise_std": noise_std}
 
 

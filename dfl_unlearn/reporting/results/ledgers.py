@@ -15,6 +15,7 @@ from dfl_unlearn.accounting.ledger.entries import (
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.messages.pre_request_exposure import training_messages_by_owner
 from dfl_unlearn.errors import CorruptStateError, DflUnlearnError
+from dfl_unlearn.simulation.folder.earlier_events import warn_of_stored_ledger
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
@@ -116,6 +117,8 @@ class RunLedgers:
         found = {}
         for title in self.places:
             book = self._load(title)
+            if title == COMMITTED:
+                warn_of_stored_ledger(self.folder, book)
             book.budget = config.privacy_budget
             owners = {entry.owner for entry in book.entries}
             with reraise_as_corruption(f"{self.folder.root}/{self.places[title]}"):

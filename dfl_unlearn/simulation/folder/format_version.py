@@ -7,6 +7,7 @@ ignored; without them an entry keeps its older meaning. See ``docs/run-folder.md
 from collections.abc import Mapping
 from typing import Any
 
+from dfl_unlearn.engine.run_events import EVENTS
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.trained_run import IMPORTED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -41,6 +42,8 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     arithmetic = set(manifest["info"].get("arithmetic", ()))
     data = set(manifest["data"])
     if RECORDS in data or COUNTED in manifest["data"].get(RETAINED, ()):
+        return {**manifest, "format": 4}
+    if EVENTS in manifest["info"]:
         return {**manifest, "format": 4}
     if manifest.get(JOINS) or manifest["info"].get(IMPORTED):
         return {**manifest, "format": 3}

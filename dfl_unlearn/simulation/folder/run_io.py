@@ -80,6 +80,7 @@ from dfl_unlearn.simulation.folder.data_manifest import (
     restore_peer_and_class_order,
     verified_data,
 )
+from dfl_unlearn.simulation.folder.earlier_events import with_events
 from dfl_unlearn.simulation.folder.feature_verification import write_transform
 from dfl_unlearn.simulation.folder.format_version import (
     ERASING,
@@ -350,7 +351,7 @@ def _read_finished_run(
         residual = training_residual(model, data, config.peer_weighting, state)
         record = replace(record, training_residual=residual)
     joins = read_joins(folder, manifest)
-    return TrainedRun(
+    run = TrainedRun(
         topology=read_topology(folder, manifest),
         data=data,
         model=model,
@@ -370,6 +371,7 @@ def _read_finished_run(
         refusals=Refusals(folder.path(REFUSALS)),
         keyed=has_per_attempt_noise(manifest),
     )
+    return with_events(run, manifest, folder)
 
 
 def has_per_attempt_noise(manifest: Mapping[str, Any]) -> bool:

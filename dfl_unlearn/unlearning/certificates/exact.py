@@ -54,6 +54,12 @@ def certify_exact(
     )
 
 
+def keeps_divisors(run: TrainedRun, request: ForgetRequest) -> bool:
+    """Return whether forgotten samples still count, as with a fixed divisor."""
+    data = run.data.without(request)
+    return bool((data.counted & ~data.keep).any())
+
+
 def _repeated_training(run: TrainedRun, request: ForgetRequest) -> str:
     """Describe the run's training without the forget set.
 
@@ -67,6 +73,6 @@ def _repeated_training(run: TrainedRun, request: ForgetRequest) -> str:
         and not config.local.augmented
         and config.private is None
         and config.trainer.form != "events"
-        and request.normalization != "fixed"
+        and not keeps_divisors(run, request)
     )
     return NEVER_HAD if as_if_never_stored else EMPTY_POSITIONS

@@ -5,6 +5,8 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.certified_release import Guarantee, is_without_noise
 from dfl_unlearn.accounting.ledger.entries import EVERYONE, Scope
 from dfl_unlearn.accounting.mechanisms import Mechanism
 from dfl_unlearn.data.forget import ForgetRequest
@@ -15,6 +17,7 @@ from dfl_unlearn.engine.messages.transport import (
 )
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
+from dfl_unlearn.engine.training.privacy_spending import TRAINING
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
@@ -30,6 +33,18 @@ def release_recipients(run: TrainedRun, request: ForgetRequest) -> tuple[str, ..
     """Return the recipients of a release: all non-owner peers and the public."""
     others = (i for i in range(run.topology.n) if i not in request.peers)
     return (*(f"peer:{i}" for i in others), "public")
+
+
+def network_guarantee(
+    run: TrainedRun, request: ForgetRequest, statement: Certificate
+) -> Guarantee:
+    """Return the guarantee of values that the owners send to all other peers."""
+    return Guarantee(
+        statement=statement,
+        owners=owner_ledger_names(request),
+        recipients=release_recipients(run, request),
+        pending=run.faults() is not None,
+    )
 
 
 def check_privacy_budget(
@@ -108,12 +123,17 @@ def pre_request_exposure(run: TrainedRun, request: ForgetRequest) -> tuple[str, 
         if counts:
             parts.append(f"{owner} sent {each} of {format_peers(sorted(counts))}")
     none = "none, there is one peer" if run.topology.n == 1 else "none by the owners"
+    training = [
+        entry
+        for entry in run.ledger.entries
+        if (entry.owner, entry.request_id) == (EVERYONE, TRAINING)
+    ]
     lines = [
         f"messages of {rounds} training rounds, sent before the request: "
         + ("; ".join(parts) or none)
         + (
             " (differentially private for each sample: account * of the ledger)"
-            if any(entry.owner == EVERYONE for entry in run.ledger.entries)
+            if training and not any(map(is_without_noise, training))
             else " (they have no privacy guarantee)"
         )
     ]
@@ -144,6 +164,7 @@ def pre_request_exposure(run: TrainedRun, request: ForgetRequest) -> tuple[str, 
         for entry in run.ledger.entries
         if entry.owner != EVERYONE
         and entry.noise_drawn
+        and not is_without_noise(entry)
         and entry.request_id != request.request_id
     }
     if known_to:

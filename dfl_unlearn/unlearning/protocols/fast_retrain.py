@@ -18,6 +18,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
+from dfl_unlearn.engine.run_events import Source
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
@@ -88,6 +89,7 @@ class FastRetrain:
     hops: int | None = None
 
     claim: ClassVar[Literal["exact"]] = "exact"
+    reads: ClassVar[frozenset[Source]] = frozenset({"samples"})
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -36,9 +36,9 @@ from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_from_assumptions,
 )
 from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
@@ -46,6 +46,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
+from dfl_unlearn.engine.run_events import TRAINS, Source
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
@@ -72,9 +73,8 @@ from dfl_unlearn.unlearning.certificates.rounding_margin import (
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
-    owner_ledger_names,
+    network_guarantee,
     pre_request_exposure,
-    release_recipients,
     stacked_convexity_assumption,
     strong_convexity_assumptions,
 )
@@ -130,6 +130,7 @@ class FineTune:
     learning_rate: float | Literal["restart", "last"] = "restart"
 
     claim: ClassVar[Literal["certified"]] = "certified"
+    reads: ClassVar[frozenset[Source]] = TRAINS
     without_requester: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
@@ -188,8 +189,7 @@ class FineTune:
         FixedPointEquation(
             without_departing_peer(run, request), run.data.without(request)
         )
-        release = _calibrate_joint_release(self)
-        mechanism = release.mechanism(run.state.params.numel())
+        mechanism = _calibrate_joint_release(self).mechanism(run.state.params.numel())
         check_privacy_budget(run, request, [mechanism], "joint")
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
@@ -298,21 +298,9 @@ def release_and_certify(
     transport.work(split_work_over_peers(descent.rows, data))
     _check_distance_within_cap(protocol, descent, state)
     assumptions = _assumptions(protocol, run, request, descent)
-    release = _calibrate_joint_release(protocol)
-    rows = release(
-        state.params.double(),
-        ledger=run.ledger,
-        request_id=request.request_id,
-        owner=owner_ledger_names(request),
-        observers=release_recipients(run, request),
-        rng=rng,
-        group_size=request.size(run.data) if protocol.disclose_m else None,
-        scope="joint",
-        status=status_from_assumptions(
-            assumptions, adaptive=is_adaptive_not_covered_by_dp(request, assumptions)
-        ),
-        assumptions=tuple(a.name for a in assumptions),
-    )
+    statement = _certificate(protocol, run, request, assumptions)
+    guarantee = network_guarantee(run, request, statement)
+    rows, certificate = release(state.params.double(), guarantee, run.ledger, rng)
     run.ledger.commit(request.request_id)
     peers, size = rows.shape
     whole = math.sqrt(peers)
@@ -324,7 +312,7 @@ def release_and_certify(
     return replace(
         tuned,
         state=PeerState(params=rows.to(state.params.dtype), round=state.round),
-        certificate=_certificate(protocol, run, request, assumptions, release),
+        certificate=certificate,
         evidence=Evidence.of(
             "fine-tune", request.request_id, assumptions, descent.evidence_note
         ),
@@ -335,7 +323,7 @@ def release_and_certify(
             "distance_bound": descent.distance,
             "noise_norm": float((rows - state.params).norm()) / whole,
             "model_norm": float(state.params.double().norm()) / whole,
-            "expected_noise_norm": release.noise_std * math.sqrt(size),
+            "expected_noise_norm": certificate.noise_std * math.sqrt(size),
         },
     )
 
@@ -433,9 +421,9 @@ def _certificate(
     run: TrainedRun,
     request: ForgetRequest,
     assumptions: list[Assumption],
-    release: GaussianRelease,
 ) -> Certificate:
-    """Return the certificate once the release is in the ledger."""
+    """Return what the release of all models guarantees."""
+    noise = _calibrate_joint_release(protocol)
     assert protocol.epsilon is not None
     notes = [
         "the reference is the exact fixed point of D-SGD on the retain set plus the "
@@ -453,9 +441,9 @@ def _certificate(
         scope="joint",
         epsilon=epsilon,
         delta=delta,
-        sensitivity=release.sensitivity,
+        sensitivity=noise.sensitivity,
         bound="capped",
-        noise_std=release.noise_std,
+        noise_std=noise.noise_std,
         accountant="exact_gaussian",
         assumptions=assumptions,
         observers=("public",),

@@ -25,6 +25,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
@@ -32,6 +33,7 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
 )
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.run_events import TRAINS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.errors import (
@@ -44,9 +46,8 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
-    owner_ledger_names,
+    network_guarantee,
     pre_request_exposure,
-    release_recipients,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
@@ -105,6 +106,7 @@ class NoisyFineTune:
     disclose_m: bool = False
 
     claim: ClassVar[Literal["certified"]] = "certified"
+    reads: ClassVar[frozenset[Source]] = TRAINS
     noised_only: ClassVar[bool] = True
     after_any_steps: ClassVar[bool] = True  # the ball bounds any training result
 
@@ -173,19 +175,9 @@ class NoisyFineTune:
         clipped = (models.double() - ball.centre) / ball.unit
         for row in clipped:
             project_ball_(row, ball.radius)
-        certificate = _certificate(self, run, request, ball, source)
-        noised = ball.release(
-            clipped,
-            ledger=run.ledger,
-            request_id=request.request_id,
-            owner=owner_ledger_names(request),
-            observers=release_recipients(run, request),
-            rng=rng,
-            scope=certificate.scope,
-            group_size=certificate.group_size,
-            status=certificate.status,
-            assumptions=tuple(known.name for known in certificate.assumptions),
-        )
+        statement = _certificate(self, run, request, ball, source)
+        guarantee = network_guarantee(run, request, statement)
+        noised, certificate = release(clipped, guarantee, run.ledger, rng)
         if source is not None:
             transport.broadcast(
                 source, "noised model", size * models.element_size(), "tree"

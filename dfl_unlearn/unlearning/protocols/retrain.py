@@ -9,6 +9,7 @@ from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run_events import Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
@@ -38,7 +39,8 @@ class Retrain:
         coupled: Whether all randomness (initial parameters, batch order) is reused, so
             that only the data differs. Rejected for a privately trained run, because an
             observer of both runs would see their difference without noise.
-        seed_offset: Added to the run's seed if not ``coupled``; then >= 1.
+        seed_offset: Added to the run's seed if not ``coupled``; then >= 1. Private
+            retraining also gets random streams of its own for every request.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, Retrain, simulate, unlearn
@@ -53,6 +55,7 @@ class Retrain:
     seed_offset: int = 0
 
     claim: ClassVar[Literal["exact"]] = "exact"
+    reads: ClassVar[frozenset[Source]] = frozenset({"rounds"})
     serves_faults: ClassVar[bool] = True
     without_requester: ClassVar[bool] = True
 
@@ -72,8 +75,15 @@ class Retrain:
         return 0.0
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Apply ``check_training`` to the run's configuration."""
+        """Reject retraining that could reuse the noise of private rounds."""
         self.check_training(run.config)
+        repeated = any(event.protocol == "retrain" for event in run.events)
+        if repeated and run.config.private is not None and not run.keyed:
+            raise UnsupportedRequestError(
+                "run: must give every attempt independent noise for a second private "
+                "retraining, got a run from version 0.1.0; train a new run on the "
+                "retain set"
+            )
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject coupled retraining, if it would reuse private training's noise."""

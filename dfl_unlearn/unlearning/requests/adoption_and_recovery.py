@@ -28,7 +28,8 @@ from dfl_unlearn.engine.training.privacy_spending import (
     spend_training_privacy_budget,
 )
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.simulation.simulator import continue_training
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import continue_training, retrain
 from dfl_unlearn.simulation.training_cache.retrained_references import retrain_cached
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
@@ -120,8 +121,13 @@ def retrain_and_log(
 ) -> tuple[TrainedRun, Cost]:
     """Retrain from scratch on ``data``, under the faults of the original training."""
     # The noise is fresh, so every retained sample pays for all rounds again.
-    spend_training_privacy_budget(run.ledger, run.config.private, run.config.rounds)
-    retrained = retrain_cached(run, data, seed_offset=seed_offset)
+    config = run.config
+    key = spend_training_privacy_budget(run.ledger, config.private, config.rounds)
+    if key:  # no other attempt may draw this noise, whatever its seed_offset
+        rng = RngTree(config.seed + seed_offset).child(key)
+        retrained = retrain(replace(run, rng=rng), data, curve=False)
+    else:
+        retrained = retrain_cached(run, data, seed_offset=seed_offset)
     gradients = sum(
         log_cost_without_training(
             retrained.during(stage).setup,

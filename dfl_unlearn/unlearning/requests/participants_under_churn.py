@@ -57,11 +57,6 @@ def check_owners_present(run: TrainedRun, request: ForgetRequest) -> None:
         )
 
 
-def ledger_status_at_release(run: TrainedRun, status: str) -> str:
-    """Return the ledger status of a release that is still being disseminated."""
-    return "pending" if run.faults() is not None and status in CLAIMED else status
-
-
 def final_ledger_status(transport: Transport, status: str) -> str:
     """Return the final ledger status: ``pending`` if a peer lacks the release."""
     open_ = isinstance(transport, FaultyTransport) and not transport.current.all()

@@ -25,12 +25,14 @@ from dfl_unlearn.data.extractors.cache import FeatureCache
 from dfl_unlearn.engine.personal_state import (
     PINNED,
     STATISTICS,
+    UNNOISED,
     Personal,
     flatten_personal_state,
     personal_digest,
 )
 from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
-from dfl_unlearn.engine.trained_run import CONTINUED, HELD_OUT, IMPORTED, TrainedRun
+from dfl_unlearn.engine.run_events import RunEvent
+from dfl_unlearn.engine.trained_run import HELD_OUT, IMPORTED, TrainedRun
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.folder.commit_request import (
@@ -55,7 +57,6 @@ from dfl_unlearn.simulation.folder.retained_data import (
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest, read_run
-from dfl_unlearn.unlearning.protocols.newton.variant_base_class import UNNOISED
 from dfl_unlearn.unlearning.storage.erased_names import ErasedNames
 from dfl_unlearn.unlearning.storage.erasure_receipt import (
     foreign_file_line,
@@ -91,7 +92,7 @@ _KEPT = (
 _KEPT_OF_REQUEST = ("certificate.json", "request.json", LEDGER)
 _KEPT_INFO = (
     *("arithmetic", "execution", "faults", "noise_self_check", "platforms"),
-    *("requests", "versions", CONTINUED, HELD_OUT, IMPORTED),
+    *("requests", "versions", HELD_OUT, IMPORTED),
 )
 _OF_TRAINING = ("ckpt", "record")
 """What training after an erasure adds; it does not depend on the forget sets."""
@@ -255,7 +256,8 @@ def _erased_manifest(
         ERASED_STATE: manifest["state"],
         "data": ErasedNames(run.data).in_data_entry(data),
         "record": None,
-        "info": {key: x for key, x in manifest["info"].items() if key in _KEPT_INFO},
+        "info": {key: x for key, x in manifest["info"].items() if key in _KEPT_INFO}
+        | run.events_entry(RunEvent(kind="erasure", round=run.state.round)),
         "committed": [
             {**entry, "base": "", "state": ""}
             for entry in manifest.get("committed", ())

@@ -152,7 +152,7 @@ def commit_outcome(
         )
     if outcome.request.is_nothing:
         return _commit_held_out(outcome, RunFolder(outcome.run.folder))
-    ahead = outcome.as_run().ahead  # raises if a peer is still pending
+    applied = outcome.as_run()  # raises if a peer is still pending
     # A record is valid only for the topology on which it was made.
     keeps_record = keep_checkpoints and not outcome.request.leaves
     folder = RunFolder(outcome.run.folder)
@@ -172,9 +172,9 @@ def commit_outcome(
             "data": entry,
             **retained_joins(manifest, retained),
             "round": outcome.state.round,
-            "ahead": ahead,
+            "ahead": applied.ahead,
             "state": state_digest(outcome.state),
-            "info": {**info, "requests": outcome.run.requests + 1},
+            "info": {**info, "requests": applied.requests, **applied.events_entry()},
             "carried_out": [
                 *manifest.get("carried_out", ()),
                 applied_request_to_dict(outcome.carried_out),

@@ -185,7 +185,7 @@ def _attempt_from_entries(
     The key is not recomputed, because its inputs may have changed: another version has
     other fields, and a retrained run has another record.
     """
-    own = [entry for entry in entries if entry.key == key]
+    own = [entry for entry in entries if entry.key == key and entry.about]
     again = ((e.owner, name) for e in own for name in e.about or ())
     return Attempt(
         key=key,

@@ -24,6 +24,7 @@ from dfl_unlearn.errors import (
     InsecureNoiseError,
     InvalidArgumentError,
     InvalidHyperparameterError,
+    MissingRecordError,
     PrivacyBudgetExceededError,
 )
 from dfl_unlearn.models.zoo import models
@@ -221,7 +222,13 @@ def test_secure_noise_beside_draws_from_the_seed_is_refused(changes):
 def test_secure_noise_after_simulated_noise_is_refused(run):
     first = unlearn(run, REQUEST, replace(WALK, noise_mode="simulated"))
     with pytest.raises(InsecureNoiseError, match=r"request r1, got 'secure' .* \(r0\)"):
-        unlearn(replace(first.as_run(), record=run.record), OTHER, WALK)
+        unlearn(first.as_run(), OTHER, replace(WALK, residual_cap=None))
+
+
+def test_a_kept_record_does_not_bound_the_models_after_a_request(run):
+    after = replace(unlearn(run, REQUEST, WALK).as_run(), record=run.record)
+    with pytest.raises(MissingRecordError, match="training_residual"):
+        unlearn(after, OTHER, WALK)
 
 
 # --- newton-fisher -------------------------------------------------------------------

@@ -67,6 +67,22 @@ class RidgeSums:
         """Whether there is a separate Gram matrix per class."""
         return len(self.gram) > 1
 
+    def are_of_retain_set(self, data: PeerData) -> bool:
+        """Return whether Y'X and the diagonal of X'X are those of the retained samples.
+
+        This takes one pass over the features, which is far less than the sums do.
+        """
+        width = self.cross.shape[1]
+        cross, squares = self.cross.clone(), unpack_triangle(self.gram.sum(0), width)
+        squares = squares.diagonal().clone()
+        indices = torch.from_numpy(np.flatnonzero(data.keep))
+        for chunk in indices.split(_CHUNK):
+            x = _quantize_features(data, chunk, total=len(indices))
+            targets = _encode_targets(data.store.labels[chunk], data.num_classes)
+            cross -= (targets.T @ x).long()
+            squares -= x.square().sum(0).long()
+        return not (cross.any() or squares.any())
+
     def __sub__(self, other: "RidgeSums") -> "RidgeSums":
         """Subtract the sums of a subset of the samples."""
         return RidgeSums(gram=self.gram - other.gram, cross=self.cross - other.cross)

@@ -1,4 +1,4 @@
-"""Conditions, release and certificate of rewind-to-delete.
+"""Conditions and certificate of rewind-to-delete.
 
 The trajectory bound and its assumptions are evaluated before the release, so that the
 ledger entry can list them.
@@ -6,8 +6,6 @@ ledger entry can list them.
 
 import math
 from dataclasses import dataclass
-
-from torch import Tensor
 
 from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     Regime,
@@ -17,10 +15,8 @@ from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_from_assumptions,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
-from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.errors import (
@@ -28,7 +24,6 @@ from dfl_unlearn.errors import (
     NumericalError,
     SensitivityUnprovenError,
 )
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import LossConstants
 from dfl_unlearn.unlearning.methods.rewind.restart_state import RewindCheckpoint
@@ -244,34 +239,13 @@ def _noise_and_epsilon(
     return std, epsilon
 
 
-def release_noised_params(
-    task: LocalTask[TensorBatch], claim: Claim, params: Tensor, rng: RngTree
-) -> Tensor:
-    """Add the calibrated noise to ``params`` and commit the release to the ledger."""
-    request = task.request
-    noised = GaussianRelease(sensitivity=claim.sensitivity, noise_std=claim.noise_std)(
-        params,
-        ledger=task.ledger,
-        request_id=request.request_id,
-        owner=f"peer:{task.peer}",
-        observers=("public",),
-        rng=rng,
-        group_size=task.forget_size,
-        scope="release",
-        status=status_from_assumptions(claim.assumptions, adaptive=request.adaptive),
-        assumptions=tuple(each.name for each in claim.assumptions),
-    )
-    task.ledger.commit(request.request_id)
-    return noised
-
-
 def build_certificate(
     method: R2dHyperparameters,
     task: LocalTask[TensorBatch],
     claim: Claim,
     start: RewindCheckpoint,
 ) -> Certificate:
-    """Return the certificate once the release is in the ledger.
+    """Return what the release of the rewound model guarantees.
 
     It is ``certified`` if every constant is proven or clipped and every condition
     holds. Without constants it is ``heuristic`` and has no nominal epsilon.
@@ -326,7 +300,7 @@ def retraining_certificate(
     )
 
 
-_NOT_REPEATED = ("trajectory", "training noise")
+_NOT_REPEATED = ("trajectory", "training noise", "iteration")
 
 
 def _rewind_exposure_lines(start: RewindCheckpoint) -> tuple[str, ...]:

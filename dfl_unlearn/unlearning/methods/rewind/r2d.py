@@ -52,6 +52,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.engine.record.plan import RecordPart
@@ -62,7 +63,6 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.rewind.certificate import (
     build_certificate,
     calibrate_guarantee,
-    release_noised_params,
     retraining_certificate,
 )
 from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
@@ -211,12 +211,15 @@ class R2d(R2dHyperparameters):
             certificate = retraining_certificate(self, task, start)
         elif claim is not None:
             info["regime"] = claim.regime
+            certificate = build_certificate(self, task, claim, start)
             if claim.epsilon is None:
                 notes.append(_UNKNOWN)
             else:
-                params = release_noised_params(task, claim, params, rng)
+                owner = f"peer:{task.peer}"
+                guarantee = Guarantee(statement=certificate, owners=(owner,))
+                params, certificate = release(params, guarantee, task.ledger, rng)
+                task.ledger.commit(certificate.request_id)
                 info |= claim.numbers
-            certificate = build_certificate(self, task, claim, start)
         return work.outcome(
             certificate,
             params=params,

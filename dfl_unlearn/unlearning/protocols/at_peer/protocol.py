@@ -30,6 +30,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import CORRECTS, TRAINS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -54,7 +55,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.owner_only_variants import (
     PinnedVariant,
     ScaledVariant,
 )
-from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod
+from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod, uses_of
 
 __all__ = ["GOSSIP", "AtPeer", "without_noise"]
 _VARIANTS: Mapping[Reentry, type[RequesterVariant]] = {
@@ -131,6 +132,16 @@ class AtPeer(AtPeerFields):
     def needs(self) -> frozenset[RecordPart]:
         """Parts of the training record that the owners and neighbours need."""
         return choose_variant(self).needs
+
+    @property
+    def reads(self) -> frozenset[Source]:
+        """What it reads; every method is given its peer's personal state."""
+        used = uses_of(self.method) | uses_of(self.neighbours_method)
+        if not used and self.reentry == "requester":
+            return TRAINS | {"unreleased state"}
+        if "history" in used or self.reentry == "rewind_network":
+            return CORRECTS | {"unreleased state", "training record"}
+        return CORRECTS | {"unreleased state"}
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
         """Return the record parts that the owners saved during an earlier request.

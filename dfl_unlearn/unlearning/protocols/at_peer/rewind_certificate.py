@@ -36,10 +36,9 @@ from dfl_unlearn.accounting.certificate import (
     Assumption,
     Certificate,
     certify,
-    status_from_assumptions,
 )
+from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
-from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -52,9 +51,8 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.local_history import known_objective_constants
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    owner_ledger_names,
+    network_guarantee,
     pre_request_exposure,
-    release_recipients,
 )
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
     LossConstants,
@@ -360,25 +358,10 @@ def release_noised_models(
     else:
         epsilon = gaussian_epsilon(bound.sensitivity / noise_std, method.delta)
     assumptions += bound.rounding.noise_floor_assumptions(noise_std)
-    size = request.size(run.data)
-    release = GaussianRelease(sensitivity=bound.sensitivity, noise_std=noise_std)
-    rows = release(
-        state.params.double(),
-        ledger=run.ledger,
-        request_id=request.request_id,
-        owner=owner_ledger_names(request),
-        observers=release_recipients(run, request),
-        rng=rng,
-        group_size=size,
-        scope="joint",
-        status=status_from_assumptions(assumptions, adaptive=request.adaptive),
-        assumptions=tuple(a.name for a in assumptions),
-    )
-    run.ledger.commit(request.request_id)
-    certificate = certify(
+    statement = certify(
         method="at-peer",
         request_id=request.request_id,
-        group_size=size,
+        group_size=request.size(run.data),
         scope="joint",
         epsilon=epsilon,
         delta=method.delta,
@@ -402,5 +385,8 @@ def release_noised_models(
         ),
         adaptive=request.adaptive,
     )
+    guarantee = network_guarantee(run, request, statement)
+    rows, certificate = release(state.params.double(), guarantee, run.ledger, rng)
+    run.ledger.commit(request.request_id)
     noised = PeerState(params=rows.to(state.params.dtype), round=state.round)
     return noised, certificate

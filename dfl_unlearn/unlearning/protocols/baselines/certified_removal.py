@@ -28,9 +28,9 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import (
     Certificate,
     certify,
-    status_from_assumptions,
 )
 from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     simulated_unit_noise,
@@ -38,6 +38,7 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
@@ -58,6 +59,7 @@ from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGra
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
+    network_guarantee,
     owner_ledger_names,
     pre_request_exposure,
     release_recipients,
@@ -97,6 +99,7 @@ class CertifiedRemoval(HiddenGradient):
     noise_std: float | None = None
 
     claim: ClassVar[Literal["certified"]] = "certified"
+    reads: ClassVar[frozenset[Source]] = CORRECTS
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
@@ -128,18 +131,18 @@ class CertifiedRemoval(HiddenGradient):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Give every peer the approximate minimizer of the perturbed objective."""
-        release, transport = self._release(run), run.transport()
+        planned, transport = self._release(run), run.transport()
         kept = network_objective(run, run.data.without(request))
         tilted = _PerturbedObjective(
             model=kept.model,
             inputs=kept.inputs,
             labels=kept.labels,
             weights=kept.weights,
-            noise=_preview_next_release_noise(run, request, release, rng),
+            noise=_preview_next_release_noise(run, request, planned, rng),
         )
-        path = self._minimize(tilted, run.state.mean(), release.sensitivity)
+        path = self._minimize(tilted, run.state.mean(), planned.sensitivity)
         _log_all_reduces(transport, run, request, path)
-        noise, *capped, free = self.assumptions(release.noise_std, path.residuals[-1])
+        noise, *capped, free = self.assumptions(planned.noise_std, path.residuals[-1])
         assumptions = [
             *strong_convexity_assumptions(run.model),
             replace(noise, name="noise in the objective"),
@@ -155,18 +158,11 @@ class CertifiedRemoval(HiddenGradient):
         # residual gradient. That difference is what it reveals and what the ledger
         # records.
         left = tilted.gradient(path.theta)
-        told = release(
-            -left,
-            ledger=run.ledger,
-            request_id=request.request_id,
-            owner=owner_ledger_names(request),
-            observers=release_recipients(run, request),
-            rng=rng,
-            status=status_from_assumptions(assumptions, adaptive=request.adaptive),
-            assumptions=tuple(each.name for each in assumptions),
-        )
+        statement = self._certificate(run, request, assumptions)
+        guarantee = network_guarantee(run, request, statement)
+        revealed, certificate = release(-left, guarantee, run.ledger, rng)
         # A release stored on another platform has that platform's rounding.
-        assert relative_distance(tilted.noise - left, told) <= TOLERANCE
+        assert relative_distance(tilted.noise - left, revealed) <= TOLERANCE
         theta = path.theta.to(run.state.params)
         transport.broadcast(request.requester, "model", theta.nbytes, "tree")
         run.ledger.commit(request.request_id)
@@ -175,7 +171,7 @@ class CertifiedRemoval(HiddenGradient):
             request=request,
             protocol=self,
             state=PeerState(params=theta.repeat(run.data.n, 1), round=run.state.round),
-            certificate=self._certificate(run, request, assumptions),
+            certificate=certificate,
             evidence=Evidence.of(_NAME, request.request_id, assumptions),
             cost=Cost(
                 sample_gradients=path.gradients * kept.rows,
@@ -207,7 +203,7 @@ class CertifiedRemoval(HiddenGradient):
     def _certificate(
         self, run: TrainedRun, request: ForgetRequest, assumptions: list[Assumption]
     ) -> Certificate:
-        release = self._release(run)
+        noise = self._release(run)
         sums = (
             "the Newton iterates and the all-reduced sums at them are not protected: "
             "scope joint covers only the final models"
@@ -219,9 +215,9 @@ class CertifiedRemoval(HiddenGradient):
             scope="joint",
             epsilon=self.epsilon,
             delta=self.delta,
-            sensitivity=release.sensitivity,
+            sensitivity=noise.sensitivity,
             bound="capped",
-            noise_std=release.noise_std,
+            noise_std=noise.noise_std,
             accountant="exact_gaussian",
             assumptions=assumptions,
             observers=("public",),
@@ -254,7 +250,7 @@ class _PerturbedObjective(Objective):
 
 
 def _preview_next_release_noise(
-    run: TrainedRun, request: ForgetRequest, release: GaussianRelease, rng: RngTree
+    run: TrainedRun, request: ForgetRequest, noise: GaussianRelease, rng: RngTree
 ) -> Tensor:
     """Return the next release's noise from a ledger fork, spending no budget."""
     size = run.model.size
@@ -262,9 +258,9 @@ def _preview_next_release_noise(
         request.request_id,
         owner_ledger_names(request),
         release_recipients(run, request),
-        release.mechanism(size),
+        noise.mechanism(size),
     )
-    return release.noise_std * simulated_unit_noise(entries[0], (size,), rng)
+    return noise.noise_std * simulated_unit_noise(entries[0], (size,), rng)
 
 
 def _log_all_reduces(

@@ -31,6 +31,7 @@ from typing import ClassVar, Literal
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.run_events import TRAINS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidPrivacyParameterError,
@@ -70,6 +71,7 @@ class DpGossipBaseline:
 
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"samples", "class"})
     claim: ClassVar[Literal["certified"]] = "certified"
+    reads: ClassVar[frozenset[Source]] = TRAINS
     needs_private: ClassVar[bool] = True
 
     @property

@@ -31,6 +31,7 @@ from dfl_unlearn.engine.messages.simulated_time import (
     sample_gradients_per_round,
 )
 from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
@@ -77,6 +78,7 @@ class FedEraser:
     recovery_rounds: int = 0
 
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
+    reads: ClassVar[frozenset[Source]] = CORRECTS | {"training record"}
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
     without_requester: ClassVar[bool] = True
 

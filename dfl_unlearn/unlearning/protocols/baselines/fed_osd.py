@@ -20,6 +20,7 @@ References:
 """
 
 from dataclasses import dataclass, replace
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -33,6 +34,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
@@ -88,6 +90,8 @@ class FedOsd(RecoveringBaseline):
 
     rounds: int = 10
     learning_rate: float | None = None
+
+    reads: ClassVar[frozenset[Source]] = CORRECTS
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -13,6 +13,7 @@ References:
 """
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -22,6 +23,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
@@ -66,6 +68,8 @@ class FedQuit(RecoveringBaseline):
     learning_rate: float | None = None
     reach: float = 1.0
     epochs: int = 1
+
+    reads: ClassVar[frozenset[Source]] = CORRECTS
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -30,6 +30,7 @@ from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
@@ -66,6 +67,7 @@ class FedRecovery:
     recovery_rounds: int = 5
 
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
+    reads: ClassVar[frozenset[Source]] = CORRECTS | {"training record"}
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
 
     def __post_init__(self) -> None:

@@ -26,6 +26,7 @@ from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
+from dfl_unlearn.engine.run_events import TRAINS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
@@ -81,6 +82,7 @@ class Langevin:
 
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"samples", "class"})
     claim: ClassVar[Literal["certified"]] = "certified"
+    reads: ClassVar[frozenset[Source]] = TRAINS
     needs_private: ClassVar[bool] = True
 
     def __post_init__(self) -> None:

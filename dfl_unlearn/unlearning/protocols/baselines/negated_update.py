@@ -16,11 +16,13 @@ References:
 """
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
@@ -70,6 +72,8 @@ class NegatedUpdate(RecoveringBaseline):
 
     factor: float | None = None
     within_round: bool = False
+
+    reads: ClassVar[frozenset[Source]] = CORRECTS
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

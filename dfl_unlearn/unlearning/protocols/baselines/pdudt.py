@@ -31,6 +31,7 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, baselines
@@ -69,6 +70,7 @@ class Pdudt(RecoveringBaseline):
     """
 
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
+    reads: ClassVar[frozenset[Source]] = CORRECTS | {"training record"}
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
 
     def why_not(self, kind: str) -> str:

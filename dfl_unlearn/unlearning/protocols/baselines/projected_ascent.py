@@ -26,6 +26,7 @@ from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.noise.clip_and_add_noise import project_ball_
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
@@ -73,6 +74,7 @@ class ProjectedAscent:
     recovery_rounds: int = 1
 
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
+    reads: ClassVar[frozenset[Source]] = CORRECTS
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -1,8 +1,4 @@
-"""Assumptions and certificate of the Newton/Fisher correction.
-
-The assumptions are collected before the release, so that its ledger entry can list
-them. The certificate is built once the release is in the ledger.
-"""
+"""Assumptions and certificate of the Newton/Fisher correction."""
 
 import math
 
@@ -146,7 +142,7 @@ def build_certificate(
     *,
     bound: Bound,
 ) -> Certificate:
-    """Return the certificate of this request's releases, already in the ledger."""
+    """Return what this request's releases guarantee."""
     protocol, curve = variant.protocol, plan.curve
     secure = protocol.noise_mode == "secure"
     epsilon, delta = total_privacy_loss(protocol.epsilon, protocol.delta, assumptions)

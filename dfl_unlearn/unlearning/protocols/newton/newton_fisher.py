@@ -40,6 +40,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
@@ -164,6 +165,12 @@ class NewtonFisher(NewtonFields):
     def noised_only(self) -> bool:
         """Whether the transport blocks messages until the noised release."""
         return self.views
+
+    @property
+    def reads(self) -> frozenset[Source]:
+        """What it reads; with ``secret_state`` also the models before earlier noise."""
+        secret = self.state_policy == "secret_state"
+        return CORRECTS | {"unreleased state"} if secret else CORRECTS
 
     @property
     def needs(self) -> frozenset[RecordPart]:

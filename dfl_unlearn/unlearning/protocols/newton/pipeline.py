@@ -4,17 +4,17 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 
 import numpy as np
 from torch import Tensor
 
-from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
+from dfl_unlearn.engine.personal_state import UNNOISED
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.interface import optional_method
@@ -25,16 +25,12 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.adaptive_requests import (
-    is_adaptive_not_covered_by_dp,
-)
 from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import check_is_dsgd
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_multiple_peers,
     check_privacy_budget,
-    owner_ledger_names,
-    release_recipients,
+    network_guarantee,
 )
 from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
     reject_secure_after_seeded,
@@ -50,7 +46,6 @@ from dfl_unlearn.unlearning.protocols.newton.certificate import (
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
-    UNNOISED,
     Correction,
     NewtonVariant,
 )
@@ -62,7 +57,6 @@ from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_fau
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     all_reduce_over_present_peers,
     final_ledger_status,
-    ledger_status_at_release,
     membership_assumptions,
 )
 
@@ -133,22 +127,13 @@ def unlearn(
         plan.release, plan.coordinates, of="the release"
     )
     assumptions += membership_assumptions(run, transport)
-    status = status_from_assumptions(
-        assumptions, adaptive=is_adaptive_not_covered_by_dp(request, assumptions)
-    )
-    release = partial(
-        plan.release,
-        ledger=run.ledger,
-        request_id=request.request_id,
-        owner=owner_ledger_names(request),
-        observers=release_recipients(run, request),
-        rng=rng,
-        scope=protocol.scope,
-        group_size=request.size(run.data) if protocol.disclose_m else None,
-        status=ledger_status_at_release(run, status),
-        assumptions=tuple(a.name for a in assumptions),
-    )
-    rows = variant.noised(run, request, correction, release)
+    statement = build_certificate(variant, run, request, assumptions, plan, bound=bound)
+    guarantee = network_guarantee(run, request, statement)
+
+    def noised(value: Tensor) -> Tensor:
+        return release(value, guarantee, run.ledger, rng, part=plan.release).value
+
+    rows = variant.noised(run, request, correction, noised)
     transport.mark("charged")
     transport.mark("released")
     variant.send(run, request, transport)
@@ -156,7 +141,7 @@ def unlearn(
     state, gradients = run_recovery_rounds(
         whole, data, rows, protocol.recovery_rounds, transport
     )
-    ended = final_ledger_status(transport, status)
+    ended = final_ledger_status(transport, statement.status)
     run.ledger.commit(request.request_id, status=ended)
     if protocol.state_policy == "secret_state":
         kept_back = correction.rows.to(run.state.params.dtype).clone()
@@ -166,9 +151,7 @@ def unlearn(
         request=request,
         protocol=protocol,
         state=state,
-        certificate=build_certificate(
-            variant, run, request, assumptions, plan, bound=bound
-        ),
+        certificate=statement,
         evidence=Evidence.of(
             variant.method,
             request.request_id,

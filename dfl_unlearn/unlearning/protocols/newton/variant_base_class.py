@@ -12,6 +12,7 @@ from torch import Tensor
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport, multiples_after_broadcast
+from dfl_unlearn.engine.personal_state import UNNOISED
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError, UnsupportedRequestError
@@ -29,10 +30,6 @@ from dfl_unlearn.unlearning.protocols.newton.noise import (
     ReleasePlan,
     calibrate_release_noise,
 )
-
-UNNOISED = "unnoised"
-"""State slot that holds the corrected models before noise."""
-
 
 FLOAT_BYTES = 8
 """Bytes of one number of a correction."""

@@ -1,14 +1,14 @@
 """The variant for ``ridge-head``: subtract the forget set's sums and solve again."""
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import NEVER_HAD, Certificate
+from dfl_unlearn.accounting.certificate import EMPTY_POSITIONS, NEVER_HAD, Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
-from dfl_unlearn.unlearning.certificates.exact import certify_exact
+from dfl_unlearn.unlearning.certificates.exact import certify_exact, keeps_divisors
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
 
@@ -24,7 +24,11 @@ def unlearn_exactly(
     sums, cost = RidgeSums(**statistics.shared), RidgeCost.of(data)
     transfer_to_requester.send_statistics_to_requester(transport, statistics, requester)
     gradients = 0
-    if sums.per_class and request.class_id is not None:
+    if (
+        sums.per_class
+        and request.class_id is not None
+        and _is_whole_class(run, request)
+    ):
         sums = sums.without_class(request.class_id)
     else:
         sums -= RidgeSums.of(data, request.mask(data), per_class=sums.per_class)
@@ -63,6 +67,12 @@ def unlearn_exactly(
     return outcome, reduced
 
 
+def _is_whole_class(run: TrainedRun, request: ForgetRequest) -> bool:
+    """Return whether a request names every retained sample of its class."""
+    of_class = run.data.store.labels.numpy() == request.class_id
+    return bool(((of_class & run.data.keep) == request.mask(run.data)).all())
+
+
 def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
     return certify_exact(
         run,
@@ -78,7 +88,7 @@ def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
             ),
             *run.conditions(request, steps=False),
         ),
-        reference=NEVER_HAD,
+        reference=EMPTY_POSITIONS if keeps_divisors(run, request) else NEVER_HAD,
         exposure=transfer_to_requester.statistics_exposure(run, request, "X'X and X'Y"),
         notes=(
             "the numbers of samples that each peer stores and retains are treated as "

@@ -14,6 +14,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training import curvature_statistics as stored
 from dfl_unlearn.engine.training.pausable_stopwatch import untimed
@@ -56,8 +57,9 @@ class OneShotNewton:
         epsilon: Privacy loss of the release.
         delta: Failure probability of the guarantee.
         scope: ``joint`` covers an observer of all peers' final models. ``view_joint``
-            covers all messages after the request; it needs a single owner and a
-            strongly convex model, and exceeding the cap then raises an error.
+            covers all messages after the request; it needs a single owner, a strongly
+            convex model and stored statistics, and exceeding the cap then raises an
+            error.
         residual_cap: Public bound on the distance to the exact minimizer; the noise is
             calibrated to it. None means 0.0006 / sqrt(l2), at most 0.06, for a convex
             classifier, and 0.001 for any other model.
@@ -79,6 +81,7 @@ class OneShotNewton:
     noise_mode: NoiseMode = "simulated"
 
     claim: ClassVar[Literal["certified"]] = "certified"
+    reads: ClassVar[frozenset[Source]] = CORRECTS | {"unreleased state"}
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"curvature"})
 
     def __post_init__(self) -> None:
@@ -121,6 +124,13 @@ class OneShotNewton:
         statistics = stored.Statistics.find_for_run(run)
         if statistics is None:
             stored.check_statistics_storable(run.model, run.data, run.config)
+            if self.noised_only:
+                raise UnsupportedRequestError(
+                    "scope: must be 'joint' for a run without stored statistics, got "
+                    "'view_joint'; computing them now sends sums over the forget set "
+                    "without noise. Leave it out, or train without noise and with "
+                    "record=RecordPlan.for_protocols(OneShotNewton)"
+                )
             statistics = stored.Statistics(shared={})
         for applies, got in (
             (len(request.peers) > 1, "several owners"),
@@ -166,11 +176,11 @@ class OneShotNewton:
             stored.Statistics.find_for_run(run),
             run.info.get(stored.PREPARATION),
         )
-        if statistics is None:
-            with untimed():
+        with untimed():
+            if statistics is None or not stored.match_features(statistics, run):
                 statistics, cost = stored.compute_curvature_statistics(run)
-        elif statistics.holder is not None:
-            cost = None  # an earlier request has reported it
+            elif statistics.holder is not None:
+                cost = None  # an earlier request has reported it
         if stored.statistics_kind(run.model) == "ridge":
             outcome, reduced = unlearn_exactly(self, run, request, statistics)
         else:

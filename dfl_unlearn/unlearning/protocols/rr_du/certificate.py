@@ -260,7 +260,7 @@ class Claim:
         return [GaussianMechanism(noise_std=scale, sensitivity=1.0)]
 
     def certificate(self, run: TrainedRun, request: ForgetRequest) -> Certificate:
-        """Return the certificate once the releases are in the ledger."""
+        """Return what the walk's releases guarantee together."""
         protocol = self.protocol
         epsilon, curve = self._epsilon_and_curve()
         shift = self.initial_sensitivity

@@ -4,7 +4,6 @@ import numpy as np
 import torch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.certificate import status_from_assumptions
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
@@ -153,16 +152,16 @@ def unlearn(
     transport.correct()
     rows = (torch.from_numpy(held)[:, None] * theta).to(row.dtype)
     state, _ = run_recovery_rounds(whole, run.data, rows, 0, transport)
+    certificate = token.guarantee.statement
     if claim.has_ledger_entries:
-        status = status_from_assumptions(claim.assumptions, adaptive=request.adaptive)
-        ended = final_ledger_status(transport, status)
+        ended = final_ledger_status(transport, certificate.status)
         run.ledger.commit(request.request_id, status=ended)
     return Outcome(
         run=whole,
         request=request,
         protocol=protocol,
         state=state,
-        certificate=claim.certificate(run, request),
+        certificate=certificate,
         evidence=Evidence.of("rr-du", request.request_id, claim.assumptions),
         cost=Cost(
             hops=len(route.holders),

@@ -37,6 +37,7 @@ from typing import ClassVar, Literal
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import CORRECTS, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
@@ -180,6 +181,11 @@ class RrDu(RrDuFields):
             noise_enters="step",
             noise_constant=1.0,
         )
+
+    @property
+    def reads(self) -> frozenset[Source]:
+        """What it reads; a recorded residual proves nothing about later models."""
+        return CORRECTS | {"training record"} if self.delta0 == "assumed" else CORRECTS
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
         """Return the parts of ``needs`` not required: all, if the ball is used."""

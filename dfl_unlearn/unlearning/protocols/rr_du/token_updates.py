@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -12,7 +13,7 @@ from torch.func import grad, vmap
 
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.progress import counted
-from dfl_unlearn.accounting.certificate import status_from_assumptions
+from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     clip_rows,
@@ -25,8 +26,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    owner_ledger_names,
-    release_recipients,
+    network_guarantee,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
@@ -36,9 +36,6 @@ from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import StepRule
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
-from dfl_unlearn.unlearning.requests.participants_under_churn import (
-    ledger_status_at_release,
-)
 
 Watch = Callable[[int, Tensor], None]
 
@@ -241,27 +238,18 @@ class Token:
         factor = self._pace.factor(hop / len(self._route.holders))
         return theta - factor * self.rule.step(theta, direction)
 
+    @cached_property
+    def guarantee(self) -> Guarantee:
+        """What the walk's releases guarantee together."""
+        run, request = self._run, self._request
+        return network_guarantee(run, request, self._claim.certificate(run, request))
+
     def _release_with_noise(
-        self, value: Tensor, release: GaussianRelease, *, visit: int
+        self, value: Tensor, part: GaussianRelease, *, visit: int
     ) -> Tensor:
         """Record the release in the ledger and add noise."""
-        claim, run, request = self._claim, self._run, self._request
-        return release(
-            value,
-            ledger=run.ledger,
-            request_id=request.request_id,
-            owner=owner_ledger_names(request),
-            observers=release_recipients(run, request),
-            rng=self._rng,
-            scope=claim.scope,
-            group_size=request.size(run.data) if self._protocol.disclose_m else None,
-            status=ledger_status_at_release(
-                run,
-                status_from_assumptions(claim.assumptions, adaptive=request.adaptive),
-            ),
-            assumptions=tuple(a.name for a in claim.assumptions),
-            round=visit,
-        )
+        ledger, rng = self._run.ledger, self._rng
+        return release(value, self.guarantee, ledger, rng, part=part, round=visit).value
 
 
 class LocalGradients:

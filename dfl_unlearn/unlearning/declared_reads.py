@@ -1,0 +1,138 @@
+"""What a protocol reads from a run, and what that costs in the ledger.
+
+A protocol declares its sources in ``reads``; see ``engine.run_events.Source``. It is
+not given older state that it has not declared. One that declares nothing is given
+everything, and is taken to have read it.
+"""
+
+from dataclasses import replace
+from typing import get_args
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.certified_release import record_release_without_noise
+from dfl_unlearn.accounting.ledger.entries import EVERYONE
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.engine.personal_state import (
+    PINNED,
+    UNNOISED,
+    Personal,
+    without_curvature_statistics,
+)
+from dfl_unlearn.engine.run_events import RunEvent, Source, later_events
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.training.privacy_spending import has_private_account
+
+
+def declared_sources(protocol: object) -> frozenset[Source] | None:
+    """Return the sources that a protocol declares, or None."""
+    reads = getattr(protocol, "reads", None)
+    if reads is None:
+        return None
+    validate.of_type((frozenset, set), why="a set of source names", reads=reads)
+    for source in reads:
+        validate.one_of(get_args(Source), reads=source)
+    return frozenset(reads)
+
+
+def holds_unreleased_state(state: PeerState, personal: Personal) -> bool:
+    """Return whether the peers hold more than the models that they use."""
+    stored = any(name != PINNED for own in personal.values() for name in own)
+    return stored or UNNOISED in state.slots
+
+
+def visible_to(protocol: object, run: TrainedRun) -> TrainedRun:
+    """Return the run without the older state that a protocol has not declared."""
+    if "curvature" not in getattr(protocol, "needs", ()):
+        # They contain the forget set, and this protocol would not reduce them.
+        run = replace(run, personal=without_curvature_statistics(run.personal))
+    reads = declared_sources(protocol)
+    if reads is None or not run.carried_out:
+        return run
+    if "training record" not in reads:
+        run = replace(run, record=None)
+    if "unreleased state" not in reads:
+        slots = {name: x for name, x in run.state.slots.items() if name != UNNOISED}
+        pinned = {
+            peer: {PINNED: own[PINNED]}
+            for peer, own in run.personal.items()
+            if PINNED in own
+        }
+        run = replace(run, state=replace(run.state, slots=slots), personal=pinned)
+    return run
+
+
+def sources_read(protocol: object, run: TrainedRun) -> frozenset[Source] | None:
+    """Return the declared sources that a run has; None if none are declared."""
+    reads, run = declared_sources(protocol), visible_to(protocol, run)
+    if reads is not None and run.record is None:
+        reads -= {"training record"}
+    if reads is not None and not holds_unreleased_state(run.state, run.personal):
+        reads -= {"unreleased state"}
+    return reads
+
+
+def charge_samples_read(
+    ledger: PrivacyLedger, event: RunEvent, request_id: str
+) -> None:
+    """End the guarantee of private training if a request reads samples directly."""
+    if event.may_read("samples") and has_private_account(ledger):
+        cause = (
+            "reads samples without the noise of training"
+            if event.reads is not None
+            else "does not declare what it reads"
+        )
+        record_release_without_noise(
+            ledger,
+            request_id,
+            EVERYONE,
+            f"{event.protocol} {cause}",
+            "use dp-gossip, noisy-fine-tune, or retrain with coupled=False and "
+            "seed_offset=1",
+        )
+
+
+def requests_read_again(run: TrainedRun, event: RunEvent) -> list[str]:
+    """Return the earlier requests whose state from before the noise an event reads."""
+    if event.reads is None:  # it may have read all that the run has
+        held: set[Source] = {"training record"} if run.record is not None else set()
+        event = replace(event, reads=frozenset({"unreleased state", *held}))
+    events = (*run.events, event)
+    positions = [k for k, each in enumerate(run.events) if each.kind == "request"]
+    return [
+        past.request_id
+        for index, past in zip(positions, run.carried_out, strict=True)
+        if past.certificate is not None
+        and [*later_events(events, index, past.certificate)][-1][1]
+    ]
+
+
+def charge_older_state_read(
+    ledger: PrivacyLedger, run: TrainedRun, event: RunEvent, claim: Certificate | None
+) -> None:
+    """End the accounts of earlier requests whose older state leaves without noise.
+
+    ``run`` has the ledger from before the attempt. A release with noise has charged
+    these accounts already, and an exact result does not depend on them.
+    """
+    new = ledger.entries[len(run.ledger.entries) :]
+    exact = claim is not None and claim.status in CLAIMED and claim.epsilon == 0
+    if exact or any(entry.owner != EVERYONE for entry in new):
+        return
+    attempt, exposed = ledger.attempt, requests_read_again(run, event)
+    ledger.attempt = None if attempt is None else replace(attempt, again=())
+    for request_id, owner in dict.fromkeys(
+        (entry.request_id, entry.owner)
+        for entry in run.ledger.entries
+        if entry.request_id in exposed and entry.owner != EVERYONE
+    ):
+        record_release_without_noise(
+            ledger,
+            request_id,
+            owner,
+            f"{event.protocol} starts from state from before the noise of request "
+            f"{request_id}",
+            "give the protocol an epsilon, or retrain",
+        )
+    ledger.attempt = attempt

@@ -1,0 +1,107 @@
+"""Tiny trainings in which sequences of events begin, and the requests made on them."""
+
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from dfl_unlearn import (
+    DpGossip,
+    DSgd,
+    ForgetRequest,
+    LeastSquares,
+    LocalSteps,
+    PeerData,
+    RecordPlan,
+    SimulationConfig,
+    simulate,
+    zoo,
+)
+from dfl_unlearn.engine.failures.fault_models import MessageLoss
+from dfl_unlearn.engine.failures.plan import FaultPlan
+
+ROWS, WIDTH, CLASSES, BOUND = 6, 3, 3, 1.0
+FULL = LocalSteps(batch_size=None, learning_rate=0.5)
+RECORD = RecordPlan(parts=RecordPlan().parts | {"training_residual"}, every=1)
+STATISTICS = RecordPlan(parts=RECORD.parts | {"curvature"}, every=1)
+
+
+@dataclass(frozen=True)
+class Setting:
+    config: dict = field(default_factory=dict)
+    model: str = "logistic"
+    peers: int = 4
+
+
+SETTINGS = {
+    "mini-batches": Setting(
+        {"local": LocalSteps(batch_size=3, momentum=0.5), "record": STATISTICS}
+    ),
+    "full batches": Setting({"local": FULL, "trainer": DSgd(form="cta")}),
+    "one peer": Setting({"local": FULL}, peers=1),
+    "neural network": Setting({"local": FULL}, model="mlp"),
+    "lost messages": Setting(
+        {"local": FULL, "faults": FaultPlan(models=(MessageLoss(p=0.1),))}
+    ),
+    "ridge": Setting({"trainer": LeastSquares(), "rounds": 1}, model="ridge-head"),
+    "ridge per class": Setting(
+        {"trainer": LeastSquares(per_class=True), "rounds": 1}, model="ridge-head"
+    ),
+    # Private rounds barely read the samples here, so any other reading stands out.
+    "private, clipped hard": Setting(
+        {"trainer": DpGossip(noise_multiplier=20.0, rate=0.5, clip_norm=1e-9)}
+    ),
+    "private, contracting": Setting(
+        {"trainer": DpGossip(noise_multiplier=20.0, rate=1, clip_norm=3)}
+    ),
+}
+
+
+def samples(peers, changed=()):
+    """Return each peer's samples, then the test set's; ``changed`` ones are negated."""
+    draws = np.random.default_rng(0)
+    inputs = draws.uniform(-0.5, 0.5, size=((peers + 1) * ROWS, WIDTH))
+    inputs[list(changed)] *= -1
+    return [(x, np.arange(ROWS) % CLASSES) for x in np.split(inputs, peers + 1)]
+
+
+def dataset(parts):
+    *peers, test = parts
+    return PeerData.from_tensors(
+        peers, test=test, num_classes=CLASSES, norm_bound=BOUND
+    )
+
+
+def trained(name, changed=()):
+    """Train in a world whose samples at the positions ``changed`` are others."""
+    setting = SETTINGS[name]
+    sizes = {"hidden": (3,)} if setting.model == "mlp" else {"l2": 0.1}
+    model = zoo.build(setting.model, input_shape=(WIDTH,), num_classes=CLASSES, **sizes)
+    record = {} if setting.model == "ridge-head" else {"record": RECORD}
+    defaults = {"rounds": 4, "dtype": "float64", "evaluate_every": 0, **record}
+    return simulate(
+        "ring" if setting.peers > 1 else "single",
+        dataset(samples(setting.peers, changed)),
+        model,
+        SimulationConfig(**defaults | setting.config),
+    )
+
+
+REQUESTS = {
+    "samples": lambda peer, k: ForgetRequest.samples(peer, [k, k + 3]),
+    "samples of one owner": lambda peer, k: ForgetRequest.samples(0, [k]),
+    "fixed divisor": lambda peer, k: ForgetRequest.samples(
+        peer, [k, k + 3], normalization="fixed"
+    ),
+    "adaptive": lambda peer, k: ForgetRequest.samples(peer, [k], adaptive=True),
+    "class": lambda peer, k: ForgetRequest.class_(k),
+    "class at one peer": lambda peer, k: ForgetRequest.class_(k, peers=[peer]),
+    "peer": lambda peer, k: ForgetRequest.whole_peer(peer),
+    "two peers": lambda peer, k: ForgetRequest.whole_peers([0, peer]),
+    "departure": lambda peer, k: ForgetRequest.whole_peer(peer, departure="leave"),
+}
+"""The k-th request of a sequence, by kind. None names the last sample of peer 3."""
+
+
+def request_on(run, kind):
+    k = len(run.carried_out)
+    return REQUESTS[kind](min(k + 1, run.data.n - 1), k)

@@ -1,0 +1,92 @@
+"""Every guarantee stays true after generated sequences of events; see tests/sequences.
+
+``pytest -m slow -rP`` on this file prints the counts of sequences and claims.
+"""
+
+import random
+import warnings
+
+import pytest
+from sequences.checks import Checker
+from sequences.enumeration import sequences
+from sequences.events import STEPS, requests
+from sequences.settings import SETTINGS
+from sequences.worlds import Player
+
+from dfl_unlearn.engine import trained_run
+from dfl_unlearn.unlearning import apply
+from dfl_unlearn.unlearning.contracts import methods, unlearners
+
+
+@pytest.fixture(autouse=True)
+def tiny_trainings_may_warn():
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        yield
+
+
+def plain(family):
+    return next(each for each in requests() if each.family == family and each.plain)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", SETTINGS)
+def test_all_sequences(setting, tmp_path):
+    checker = Checker(Player(setting, tmp_path))
+    for sequence in sequences(checker, [*SETTINGS].index(setting)):
+        checker.check(sequence)
+    print(setting, dict(checker.counts))  # noqa: T201
+    assert checker.faults == []
+    assert checker.counts["accepted"] > 100
+    assert checker.counts["claims"] > 100
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("setting", SETTINGS)
+def test_a_seeded_part_of_the_sequences(setting, tmp_path):
+    checker, draws = Checker(Player(setting, tmp_path)), random.Random(setting)
+    claiming = [each for each in requests() if getattr(each.protocol, "claim", None)]
+    alone = [each for each in requests() if each.plain] + draws.sample(claiming, 15)
+    longer = sequences(checker, [*SETTINGS].index(setting), alone)
+    longer = [sequence for sequence in longer if sequence[0] in claiming]
+    for sequence in draws.sample(longer, min(len(longer), 60)):
+        checker.check(sequence)
+    assert checker.faults == []
+    assert checker.counts["claims"] > 20
+
+
+def test_every_registered_protocol_and_claiming_method_takes_part():
+    def own(registry):
+        modules = {name: registry.get(name).__module__ for name in registry}
+        return {
+            n for n, at in modules.items() if at.startswith("dfl_unlearn.unlearning")
+        }
+
+    claiming = {name for name in own(methods) if hasattr(methods.get(name), "claim")}
+    expected = own(unlearners) | {f"at-peer.{name}" for name in claiming}
+    assert {each.family for each in requests()} == expected
+    assert all(each.protocol.reads for each in requests())
+
+
+def test_a_certificate_that_is_never_lowered_is_found(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        trained_run, "current_certificates", lambda events, issued, peers: issued
+    )
+    checker = Checker(Player("full batches", tmp_path))
+    for name in STEPS:
+        checker.check((plain("newton-fisher"), name))
+    assert checker.faults == [
+        (
+            "certified, but the models depend on the forget set",
+            "newton-fisher() of samples > restore the first models",
+        )
+    ]
+
+
+def test_a_ledger_that_misses_a_release_is_found(tmp_path, monkeypatch):
+    monkeypatch.setattr(apply, "charge_samples_read", lambda *arguments: None)
+    checker = Checker(Player("private, clipped hard", tmp_path))
+    checker.check((plain("fed-quit"),))
+    assert [fault for fault, _ in checker.faults] == [
+        "the ledger bounds a sample that was read without noise"
+    ]
