@@ -24,6 +24,7 @@ from dfl_unlearn.unlearning.contracts import methods, unlearners
 SHORT = {
     **dict.fromkeys(("rounds", "epochs", "iterations", "steps", "noise_steps"), 2),
     **dict.fromkeys(("w_steps", "shards", "slices", "local_batches"), 2),
+    "recovery_rounds": 0,
     "hops": 8,
     "residual_cap": 10.0,
 }
