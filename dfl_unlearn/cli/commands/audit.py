@@ -51,7 +51,7 @@ def audit(
     gamma: Annotated[
         float,
         typer.Option(
-            help="Probability that the audit's lower bound exceeds the true epsilon."
+            help="Probability that a lower bound exceeds the true epsilon or mu."
         ),
     ] = 1e-3,
     statistic: Annotated[
@@ -82,7 +82,8 @@ def audit(
     """Test certificates empirically with a privacy audit.
 
     Trains many replicas with and without the forget set, unlearns, and tries to
-    distinguish the two groups. Writes [bold]audit.json[/bold] next to each outcome.
+    distinguish the two groups. Tests the Gaussian-DP parameter mu if the certificate
+    has one, and epsilon otherwise. Writes [bold]audit.json[/bold] next to each outcome.
     Exits with code 3 if a certificate is refuted. Reports when an audit is too small to
     refute anything.
     """

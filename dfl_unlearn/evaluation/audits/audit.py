@@ -1,11 +1,12 @@
 """Many-run audit: distinguish unlearned models from the certificate's reference.
 
-The audit gives an empirical lower bound on epsilon. It can refute a certificate but
-never prove one, and it reports when it lacked the power to refute. The unlearned and
-reference replicas share only the data: each has its own training seed, batches, noise
-and random walks. The distinguisher knows the data, the forget set, the protocol and the
-exact target, but not the noise. Every audit includes negative controls (deliberately
-broken releases) and is ``invalid`` if it fails to refute them.
+The audit gives empirical lower bounds on epsilon and on the Gaussian-DP parameter mu,
+and tests mu if the certificate states one. It can refute a certificate but never prove
+one, and it reports when it lacked the power to refute. The unlearned and reference
+replicas share only the data: each has its own training seed, batches, noise and random
+walks. The distinguisher knows the data, the forget set, the protocol and the exact
+target, but not the noise. Every audit includes negative controls (deliberately broken
+releases) and is ``invalid`` if it fails to refute them.
 """
 
 import copy
@@ -30,10 +31,7 @@ from dfl_unlearn.evaluation.audits.distinguishers import (
     Statistic,
     count_distinguisher_errors,
 )
-from dfl_unlearn.evaluation.audits.epsilon_bounds import (
-    epsilon_lower_bound,
-    max_auditable_epsilon,
-)
+from dfl_unlearn.evaluation.audits.epsilon_bounds import tested_lower_bound
 from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
 from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
@@ -93,7 +91,7 @@ def audit_epsilon(
         request: The forget request, executed or not.
         protocol: The protocol that issues the certificate, or its registered name.
         replicas: Number of unlearned replicas, and of reference replicas; at least 40.
-        gamma: Probability that the lower bound exceeds the true epsilon.
+        gamma: Probability that a lower bound exceeds the true epsilon or mu.
         statistic: The distinguisher's score, or ``auto`` for all of them with ``gamma``
             split equally; see ``evaluation.audits.distinguishers``.
         canaries: Canaries that replace the forget set; see
@@ -102,8 +100,24 @@ def audit_epsilon(
         progress: Callback that receives the progress; None shows it.
 
     Returns:
-        Error counts, lower bound, ceiling, measured noise and shift, negative controls
-        and verdict.
+        Error counts, lower bounds, ceilings, measured noise and shift, negative
+        controls and verdict.
+
+    Raises:
+        UnsupportedRequestError: If the protocol has no entry in ``audits``, or issues
+            no certificate on this run.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, NoisyFineTune, PeerData
+        >>> from dfl_unlearn import audit_epsilon, simulate
+        >>> data = PeerData.load("gaussian-classes", peers=2)
+        >>> run = simulate("complete", data, "logistic", rounds=2)
+        >>> request, protocol = ForgetRequest.samples(1, [0]), NoisyFineTune(rounds=0)
+        >>> audit = audit_epsilon(
+        ...     run, request, protocol, replicas=40, noise_check=False
+        ... )
+        >>> round(audit.claim.mu, 2), audit.mu_lower
+        (0.27, 0.0)
     """
     validate.integer(at_least=40, replicas=replicas)
     check_limit(REPLICAS, replicas, "audit")
@@ -250,20 +264,18 @@ class _ManyRunAudit:
         counted = self._replicas - self._replicas // 2
         gamma = self._gamma / len(self._names)
         for ratio in SHIFTS[:-1]:
-            if (
-                expected_epsilon_lower_bound(ratio, counted, claim.delta, gamma)
-                > claim.epsilon
-            ):
+            expected = expected_lower_bound(
+                ratio, counted, claim.delta, gamma, gaussian=claim.gaussian
+            )
+            if expected > claim.limit:
                 return ratio
         return SHIFTS[-1]
 
     def _replicas_to_refute_control(self, claim: AuditClaim) -> int:
         """Return the replica count that refutes a noise-free release with a margin."""
-        gamma = self._gamma / len(self._names)
         half = min(_LEAST_CONTROL, self._replicas // 2)
         while half < self._replicas // 2 and (
-            max_auditable_epsilon(half, half, claim.delta, gamma)
-            < 1.1 * claim.epsilon + 0.2
+            self._lower_bound(claim, (0, 0), half) < 1.1 * claim.limit + 0.2
         ):
             half = min(2 * half, self._replicas // 2)
         return 2 * half
@@ -288,14 +300,20 @@ class _ManyRunAudit:
             names=self._names,
             delta=claim.delta,
             gamma=gamma,
+            gaussian=claim.gaussian,
         )
         left = len(reference) - fitted
+        best = max(counts, key=lambda c: self._lower_bound(claim, c.errors, left))
+        return best, len(counts)
 
-        def bound(count: ErrorCount) -> float:
-            wrong, missed = count.errors
-            return epsilon_lower_bound(wrong, left, missed, left, claim.delta, gamma)
-
-        return max(counts, key=bound), len(counts)
+    def _lower_bound(
+        self, claim: AuditClaim, errors: tuple[int, int], evaluated: int
+    ) -> float:
+        """Return the bound on ``claim.limit``, for ``evaluated`` replicas per side."""
+        gamma, sizes = self._gamma / len(self._names), (evaluated, evaluated)
+        return tested_lower_bound(
+            errors, sizes, claim.delta, gamma, gaussian=claim.gaussian
+        )
 
     def _build_result(
         self,
@@ -331,13 +349,14 @@ class _ManyRunAudit:
         return trees
 
 
-def expected_epsilon_lower_bound(
-    shift: float, counted: int, delta: float, gamma: float
+def expected_lower_bound(
+    shift: float, counted: int, delta: float, gamma: float, *, gaussian: bool = False
 ) -> float:
     """Return a pessimistic estimate of the bound for two shifted Gaussians.
 
     Both error counts are set two standard deviations above their expectation, and the
-    threshold is the best one for these counts.
+    threshold is the best one for these counts. The bound is on mu if ``gaussian``, and
+    on epsilon otherwise.
     """
     from scipy.special import ndtr
 
@@ -346,13 +365,12 @@ def expected_epsilon_lower_bound(
         return min(counted, math.ceil(mean + 2 * math.sqrt(mean * (1 - rate)) - 1e-9))
 
     return max(
-        epsilon_lower_bound(
-            unlucky(float(ndtr(-t))),
-            counted,
-            unlucky(float(ndtr(t - shift))),
-            counted,
+        tested_lower_bound(
+            (unlucky(float(ndtr(-t))), unlucky(float(ndtr(t - shift)))),
+            (counted, counted),
             delta,
             gamma,
+            gaussian=gaussian,
         )
         for t in np.linspace(-1.0, shift + 1.0, 81)
     )

@@ -33,7 +33,7 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     Threshold,
     best_threshold_rule,
-    epsilon_lower_bound,
+    tested_lower_bound,
 )
 from dfl_unlearn.models.flat import FlatModel
 
@@ -90,17 +90,25 @@ def count_distinguisher_errors(
     names: tuple[str, ...],
     delta: float,
     gamma: float,
+    gaussian: bool = False,
 ) -> list[ErrorCount]:
     """Fit each statistic on the first replicas and count its errors on the rest.
 
     The releases are float64, of shapes ``(R0, S, P)`` and ``(R1, S, P)``. ``gamma`` is
-    the error probability of each count, already divided by the number of names.
+    the error probability of each count, already divided by the number of names. The
+    thresholds are fitted to bound mu if ``gaussian``, and epsilon otherwise.
     """
     k, n = fitted
     counts = []
     for name in names:
         score, rule = _fit_score_and_threshold(
-            name, known, reference[:k], unlearned[:n], delta=delta, gamma=gamma
+            name,
+            known,
+            reference[:k],
+            unlearned[:n],
+            delta=delta,
+            gamma=gamma,
+            gaussian=gaussian,
         )
         errors = rule.errors(score(reference[k:]), score(unlearned[n:]))
         counts.append(ErrorCount(statistic=name, rule=rule, errors=errors))
@@ -115,6 +123,7 @@ def _fit_score_and_threshold(
     *,
     delta: float,
     gamma: float,
+    gaussian: bool,
 ) -> tuple[Score, Threshold]:
     """Return a score function and its best threshold on these replicas."""
     places: list[int | None] = [None]
@@ -124,9 +133,9 @@ def _fit_score_and_threshold(
     for place in places:
         score = _SCORES[name](known, place, reference, unlearned)
         low, high = score(reference), score(unlearned)
-        rule = best_threshold_rule(low, high, delta, gamma)
-        wrong, missed = rule.errors(low, high)
-        bound = epsilon_lower_bound(wrong, len(low), missed, len(high), delta, gamma)
+        rule = best_threshold_rule(low, high, delta, gamma, gaussian=gaussian)
+        errors, sizes = rule.errors(low, high), (len(low), len(high))
+        bound = tested_lower_bound(errors, sizes, delta, gamma, gaussian=gaussian)
         if best is None or bound > best[0]:
             best = bound, score, rule
     assert best is not None

@@ -1,4 +1,4 @@
-r"""Lower bounds on epsilon from the error counts of a distinguisher.
+r"""Lower bounds on epsilon and mu from the error counts of a distinguisher.
 
 An audit is a guessing game: given only what the certificate's scope reveals, decide
 whether a release comes from unlearning or from the reference that never had the data.
@@ -6,7 +6,12 @@ An :math:`(\varepsilon,\delta)` guarantee bounds the accuracy of any distinguish
 too many correct guesses prove that epsilon is larger. Every number here is a *lower*
 bound at a stated confidence: it can refute a guarantee but never prove one.
 
+A guarantee of the exact Gaussian accountant bounds the error rates at *every*
+threshold, by its Gaussian-DP parameter mu. Testing mu is much more powerful: epsilon
+shows only in events about as rare as delta, mu also in those of probability 1/2.
+
 References:
+    Dong, Roth and Su (2022), Gaussian differential privacy [recalled].
     Kairouz, Oh and Viswanath (2015), The composition theorem for differential privacy
     (error rates of a distinguisher).
     Clopper and Pearson (1934), The use of confidence or fiducial limits illustrated in
@@ -89,6 +94,46 @@ def max_auditable_epsilon(
     return epsilon_lower_bound(0, negatives, 0, positives, delta, gamma)
 
 
+def mu_lower_bound(
+    false_positives: int,
+    negatives: int,
+    false_negatives: int,
+    positives: int,
+    gamma: float,
+) -> float:
+    r"""Return the lower bound on the Gaussian-DP parameter mu from a fixed test.
+
+    .. math:: \max\bigl(0,\; -\Phi^{-1}(\mathrm{FPR}) - \Phi^{-1}(\mathrm{FNR})\bigr)
+
+    No test between two distributions that are mu-GDP has smaller error rates, whether
+    or not they are Gaussian. The arguments and the confidence limits are those of
+    ``epsilon_lower_bound``, so both bounds hold together at ``1 - gamma``.
+
+    Example:
+        >>> round(mu_lower_bound(159, 1000, 159, 1000, 0.05), 2)
+        1.81
+    """
+    validate.number(above=0, below=1, gamma=gamma)
+    wrong = clopper_pearson_upper(false_positives, negatives, gamma / 2)
+    missed = clopper_pearson_upper(false_negatives, positives, gamma / 2)
+    return float(_mu_from_error_rates(np.float64(wrong), np.float64(missed)))
+
+
+def tested_lower_bound(
+    errors: tuple[int, int],
+    evaluated: tuple[int, int],
+    delta: float,
+    gamma: float,
+    *,
+    gaussian: bool,
+) -> float:
+    """Return the bound on mu if ``gaussian``, else on epsilon; reference first."""
+    counts = errors[0], evaluated[0], errors[1], evaluated[1]
+    if gaussian:
+        return mu_lower_bound(*counts, gamma)
+    return epsilon_lower_bound(*counts, delta, gamma)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Threshold:
     """A decision rule that classifies a release as unlearned by its score.
@@ -115,14 +160,20 @@ class Threshold:
 
 
 def best_threshold_rule(
-    scores_reference: ArrayLike, scores_unlearned: ArrayLike, delta: float, gamma: float
+    scores_reference: ArrayLike,
+    scores_unlearned: ArrayLike,
+    delta: float,
+    gamma: float,
+    *,
+    gaussian: bool = False,
 ) -> Threshold:
     """Return the rule, of either direction, with the largest bound on these scores.
 
     The selection invalidates the bound on the *same* scores, so count errors on others.
     Ties, including all bounds being 0, go to the smallest sum of the two error rates,
     then to the smallest value. The scores have shapes ``(K,)`` and ``(L,)``; the
-    threshold falls between two adjacent scores.
+    threshold falls between two adjacent scores. The bound is on mu if ``gaussian``,
+    and on epsilon otherwise.
     """
     from scipy.special import betainccinv
 
@@ -139,7 +190,12 @@ def best_threshold_rule(
         limits.append(np.append(upper, 1.0))
     wrong = np.stack([over_reference, k - over_reference])
     missed = np.stack([n - over_unlearned, over_unlearned])
-    bounds = _epsilon_from_error_rates(limits[0][wrong], limits[1][missed], delta)
+    upper_rates = limits[0][wrong], limits[1][missed]
+    bounds = (
+        _mu_from_error_rates(*upper_rates)
+        if gaussian
+        else _epsilon_from_error_rates(*upper_rates, delta)
+    )
     rates = wrong / k + missed / n
     place = int(np.lexsort((rates.ravel(), -bounds.ravel()))[0])
     direction, step = divmod(place, len(steps))
@@ -253,6 +309,15 @@ def _epsilon_from_error_rates(
     first = np.log(np.maximum(1 - delta - missed, floor) / wrong)
     second = np.log(np.maximum(1 - delta - wrong, floor) / missed)
     return np.asarray(np.maximum(np.maximum(first, second) - _SLACK, 0.0))
+
+
+def _mu_from_error_rates(
+    wrong: NDArray[np.float64] | np.float64, missed: NDArray[np.float64] | np.float64
+) -> NDArray[np.float64]:
+    """Return the bound given positive upper confidence limits of both error rates."""
+    from scipy.special import ndtri
+
+    return np.asarray(np.maximum(-ndtri(wrong) - ndtri(missed) - _SLACK, 0.0))
 
 
 def _binomial_tails(guesses: int, correct: int, epsilon: float) -> NDArray[np.float64]:

@@ -10,18 +10,20 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
-from typing import Any, Literal, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.ledger.entries import SCOPES, Scope
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
 from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     epsilon_lower_bound,
     max_auditable_epsilon,
+    mu_lower_bound,
     one_run_epsilon,
     per_sample_guarantee,
 )
@@ -29,6 +31,8 @@ from dfl_unlearn.evaluation.audits.noise_statistical_tests import ENOUGH, TOLERA
 
 AuditTest = Literal["many-run", "one-run", "noise"]
 Verdict = Literal["consistent", "refuted", "powerless", "invalid"]
+
+_BOUNDS = ("epsilon_lower", "ceiling", "mu_lower", "mu_ceiling")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +47,8 @@ class AuditClaim:
         sensitivity: Stated bound on the shift, at least 0; None if not stated.
         nominal: True if the certificate is heuristic and does not guarantee these
             values.
+        mu: Gaussian-DP parameter, at least 0; None if the guarantee is only for this
+            epsilon and delta.
     """
 
     epsilon: float
@@ -51,6 +57,7 @@ class AuditClaim:
     noise_std: float | None = None
     sensitivity: float | None = None
     nominal: bool = False
+    mu: float | None = None
 
     def __post_init__(self) -> None:
         """Validate the fields."""
@@ -58,13 +65,26 @@ class AuditClaim:
         validate.number(at_least=0, below=1, delta=self.delta)
         validate.one_of(SCOPES, scope=self.scope)
         validate.of_type(bool, nominal=self.nominal)
-        for name in ("noise_std", "sensitivity"):
+        for name in ("noise_std", "sensitivity", "mu"):
             if getattr(self, name) is not None:
                 validate.number(at_least=0, **{name: getattr(self, name)})
+
+    @property
+    def gaussian(self) -> bool:
+        """Whether a many-run audit tests mu, which implies epsilon."""
+        return self.mu is not None
+
+    @property
+    def limit(self) -> float:
+        """The value that a many-run audit tests: mu if stated, otherwise epsilon."""
+        return self.epsilon if self.mu is None else self.mu
 
     @classmethod
     def of(cls, certificate: Certificate) -> "AuditClaim":
         """Return the guarantee of a certificate, or its nominal values if it has none.
+
+        The exact Gaussian accountant derives epsilon and delta from mu, so they
+        determine it. A Rényi curve in general implies no mu.
 
         Raises:
             InvalidArgumentError: If the certificate has not even a nominal epsilon.
@@ -77,6 +97,9 @@ class AuditClaim:
                 "certificate: must have an epsilon to audit, got status "
                 f"{certificate.status!r} without one; state the guarantee to test"
             )
+        mu = None
+        if certificate.accountant == "exact_gaussian" and epsilon > 0 and 0 < delta < 1:
+            mu = 1 / gaussian_noise_std(epsilon, delta, 1.0)
         return cls(
             epsilon=epsilon,
             delta=delta,
@@ -84,6 +107,7 @@ class AuditClaim:
             noise_std=certificate.noise_std,
             sensitivity=certificate.sensitivity,
             nominal=not claimed,
+            mu=mu,
         )
 
 
@@ -106,7 +130,7 @@ class AuditResult:
         canaries: For ``one-run``, the number of samples included with probability 1/2.
         guesses: Number of canaries guessed.
         correct: Number of correct guesses.
-        gamma: Probability that the lower bound exceeds the true epsilon.
+        gamma: Probability that a lower bound exceeds the true epsilon or mu.
         comparisons: Number of statistics evaluated on the same replicas; ``gamma`` is
             split equally among them.
         threshold: Threshold on the score, or None.
@@ -122,6 +146,9 @@ class AuditResult:
         versions: Software versions needed to reproduce the result.
         epsilon_lower: Lower bound on epsilon implied by the counts; computed.
         ceiling: Lower bound that an error-free distinguisher would give; computed.
+        mu_lower: Lower bound on the Gaussian-DP parameter mu from the same counts; 0
+            unless the test is ``many-run``; computed.
+        mu_ceiling: The same for an error-free distinguisher; computed.
     """
 
     claim: AuditClaim
@@ -150,9 +177,11 @@ class AuditResult:
     versions: Mapping[str, str]
     epsilon_lower: float = field(init=False)
     ceiling: float = field(init=False)
+    mu_lower: float = field(init=False)
+    mu_ceiling: float = field(init=False)
 
     def __post_init__(self) -> None:
-        """Validate the counts and compute the lower bound and the ceiling.
+        """Validate the counts and compute the lower bounds and the ceilings.
 
         Raises:
             InvalidArgumentError: If counts contradict each other or the test.
@@ -185,9 +214,8 @@ class AuditResult:
             validate.of_type(str, text=text)
         for name, version in self.versions.items():
             validate.of_type(str, versions=name, version=version)
-        epsilon_lower, ceiling = self._compute_bounds()
-        object.__setattr__(self, "epsilon_lower", epsilon_lower)
-        object.__setattr__(self, "ceiling", ceiling)
+        for name, bound in zip(_BOUNDS, self._compute_bounds(), strict=True):
+            object.__setattr__(self, name, bound)
 
     @property
     def tested(self) -> tuple[float, float]:
@@ -200,7 +228,9 @@ class AuditResult:
     def negative_control(self) -> "AuditResult | None":
         """The control that was detected least clearly, or None if none was run."""
         return min(
-            self.negative_controls, key=lambda audit: audit.epsilon_lower, default=None
+            self.negative_controls,
+            key=lambda audit: audit._comparison().lower,
+            default=None,
         )
 
     @property
@@ -223,16 +253,18 @@ class AuditResult:
     def verdict(self) -> Verdict:
         """The verdict; refuting evidence takes precedence over lack of power.
 
-        ``refuted`` if the lower bound exceeds the stated epsilon, the noise is too
-        small or flawed, or the shift exceeds its bound. ``powerless`` if the stated
-        epsilon is at or above the ceiling, or too few noise values were measured.
+        ``refuted`` if a lower bound exceeds the stated epsilon or mu, the noise is too
+        small or flawed, or the shift exceeds its bound. ``powerless`` if the tested
+        value is at or above its ceiling, or too few noise values were measured.
         ``invalid`` if a negative control was not detected or the noise is *larger* than
         stated. Otherwise ``consistent``.
         """
         measured, claimed = self.noise_std_measured, self.claim.noise_std
         too_small = self.noise_holds is False and (measured or 0.0) < (claimed or 0.0)
+        comparison = self._comparison()
         if (
-            self.epsilon_lower > self.tested[0]
+            comparison.lower > comparison.claimed
+            or self.epsilon_lower > self.tested[0]
             or too_small
             or self.shift_holds is False
             or self.noise_flaws
@@ -241,7 +273,7 @@ class AuditResult:
         if self.test == "noise":
             if self.noise_holds is None:
                 return "powerless"
-        elif self.ceiling <= self.tested[0]:
+        elif comparison.ceiling <= comparison.claimed:
             return "powerless"
         if self.noise_holds is False or any(
             control.verdict != "refuted" for control in self.negative_controls
@@ -257,11 +289,13 @@ class AuditResult:
 
     def to_json(self) -> str:
         """Return the fields, the verdict and ``format`` as one JSON object."""
-        return json.dumps({"format": 1, **self._to_dict()}, indent=2, allow_nan=False)
+        return json.dumps({"format": 2, **self._to_dict()}, indent=2, allow_nan=False)
 
     @classmethod
     def from_json(cls, text: str) -> "AuditResult":
         """Parse the output of ``to_json``.
+
+        An audit of format 1 has no claim on mu, and so keeps its verdict.
 
         Raises:
             StoreCorruptError: If a field is missing, unknown or not allowed, or if
@@ -272,12 +306,18 @@ class AuditResult:
             return _result_from_dict(record, record.pop("format"))
         except SENSELESS as error:
             raise StoreCorruptError(
-                "audit.json: must be an audit of format 1, got: "
+                "audit.json: must be an audit of format 1 or 2, got: "
                 f"{validate.strip_control_chars(str(error))[:200]}; restore it from a "
                 "copy"
             ) from error
 
-    def _compute_bounds(self) -> tuple[float, float]:
+    def _comparison(self) -> "_Comparison":
+        if self.test == "many-run" and self.claim.gaussian:
+            return _Comparison("μ", self.claim.limit, self.mu_lower, self.mu_ceiling)
+        return _Comparison("ε", self.tested[0], self.epsilon_lower, self.ceiling)
+
+    def _compute_bounds(self) -> tuple[float, float, float, float]:
+        """Return the values of the fields in ``_BOUNDS``."""
         gamma = self.gamma / self.comparisons
         n0, n1 = self.evaluated
         wrong, missed = self.false_positives, self.false_negatives
@@ -296,16 +336,18 @@ class AuditResult:
             return (
                 epsilon_lower_bound(wrong, n0, missed, n1, delta, gamma),
                 max_auditable_epsilon(n0, n1, delta, gamma),
+                mu_lower_bound(wrong, n0, missed, n1, gamma),
+                mu_lower_bound(0, n0, 0, n1, gamma),
             )
-        if self.test == "noise":
-            return 0.0, 0.0
         delta = self.tested[1]
-        if delta >= 1:
-            return 0.0, 0.0
+        if self.test == "noise" or delta >= 1:
+            return 0.0, 0.0, 0.0, 0.0
         m, r = self.canaries, self.guesses
         return (
             one_run_epsilon(m, r, self.correct, delta, gamma),
             one_run_epsilon(m, r, r, delta, gamma),
+            0.0,
+            0.0,
         )
 
     def _to_dict(self) -> dict[str, Any]:
@@ -330,10 +372,11 @@ class AuditResult:
             f"({_format_epsilon_delta(claim.epsilon, claim.delta)})  statistic "
             f"{self.statistic}"
         ]
+        symbol, claimed, lower, ceiling = self._comparison()
         bounds = (
-            f"  ε lower bound {_format_rounded_down(self.epsilon_lower, 3)} "
+            f"  {symbol} lower bound {_format_rounded_down(lower, 3)} "
             f"({100 * (1 - self.gamma):g} %)    ceiling of this audit "
-            f"{_format_rounded_down(self.ceiling, 2)}    verdict: "
+            f"{_format_rounded_down(ceiling, 2)}    verdict: "
             f"{self._verdict_text()}"
         )
         if self.test == "one-run":
@@ -346,6 +389,8 @@ class AuditResult:
             ]
         elif self.test == "many-run":
             trained = f"{self.replicas[0]}+{self.replicas[1]}"
+            if claim.gaussian:
+                lines.append(f"  tested: Gaussian DP with μ={round_up(claimed, 4):g}")
             lines += [
                 f"  replicas {trained} (evaluated {n0}+{n1})   FP "
                 f"{self.false_positives}   FN {self.false_negatives}",
@@ -368,9 +413,10 @@ class AuditResult:
                 f"audit powerless: {self.noise_samples:,} numbers < {ENOUGH:,} needed"
             )
         if verdict == "powerless":
+            _, claimed, _, ceiling = self._comparison()
             return (
-                f"audit powerless: ceiling {_format_rounded_down(self.ceiling, 2)} < "
-                f"claimed {round_up(self.tested[0], 4):g}"
+                f"audit powerless: ceiling {_format_rounded_down(ceiling, 2)} < "
+                f"claimed {round_up(claimed, 4):g}"
             )
         return verdict
 
@@ -394,6 +440,15 @@ class AuditResult:
         return lines + [f"  noise flaw: {flaw}" for flaw in self.noise_flaws]
 
 
+class _Comparison(NamedTuple):
+    """The parameter that an audit tests, with its stated value and its bounds."""
+
+    symbol: str
+    claimed: float
+    lower: float
+    ceiling: float
+
+
 def _control_text(control: AuditResult) -> str:
     hits = control.evaluated[1] - control.false_negatives
     counts = f"FP {control.false_positives}, TP {hits}"
@@ -401,9 +456,10 @@ def _control_text(control: AuditResult) -> str:
         counts = f"correct {control.correct} of {control.guesses}"
     inside = f"{control.label}; {counts}" if control.label else counts
     found = "detected" if control.verdict == "refuted" else "NOT DETECTED"
+    symbol, _, lower, _ = control._comparison()
     return (
-        f"  negative control ({inside}): ε lower bound "
-        f"{_format_rounded_down(control.epsilon_lower, 2)} → {found}"
+        f"  negative control ({inside}): {symbol} lower bound "
+        f"{_format_rounded_down(lower, 2)} → {found}"
     )
 
 
@@ -416,24 +472,25 @@ def _format_rounded_down(value: float, digits: int) -> str:
     return f"{math.floor(value * 10**digits) / 10**digits:.{digits}f}"
 
 
-def _result_from_dict(record: dict[str, Any], version: int = 1) -> AuditResult:
-    names = {f.name for f in fields(AuditResult)} | {"verdict"}
-    if version != 1 or set(record) != names:
+def _result_from_dict(record: dict[str, Any], version: int) -> AuditResult:
+    bounds = _BOUNDS[:2] if version == 1 else _BOUNDS
+    names = {f.name for f in fields(AuditResult) if f.init} | {*bounds, "verdict"}
+    if version not in (1, 2) or set(record) != names:
         raise InvalidArgumentError(
-            f"format must be 1 with exactly its fields, got format {version!r} and a "
-            f"difference in {sorted(set(record) ^ names)}"
+            f"format must be 1 or 2 with exactly its fields, got format {version!r} "
+            f"and a difference in {sorted(set(record) ^ names)}"
         )
-    derived = {name: record.pop(name) for name in _DERIVED}
+    derived = {name: record.pop(name) for name in (*bounds, "verdict")}
     record["claim"] = AuditClaim(**record["claim"])
     record["negative_controls"] = [
-        _result_from_dict(c) for c in record["negative_controls"]
+        _result_from_dict(c, version) for c in record["negative_controls"]
     ]
     given: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value
         for name, value in record.items()
     }
     result = AuditResult(**given)
-    for name in ("epsilon_lower", "ceiling"):
+    for name in bounds:
         # Another SciPy may round its quantiles differently in the last digits.
         if not math.isclose(
             derived[name], getattr(result, name), rel_tol=1e-9, abs_tol=1e-9
@@ -448,6 +505,3 @@ def _result_from_dict(record: dict[str, Any], version: int = 1) -> AuditResult:
             f"{derived['verdict']!r}"
         )
     return result
-
-
-_DERIVED = ("epsilon_lower", "ceiling", "verdict")

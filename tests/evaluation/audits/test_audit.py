@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from networks import full_batch, l6_data, logistic4
+from scipy.stats import norm
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
@@ -22,7 +23,7 @@ from dfl_unlearn.evaluation.audits.audit import (
     AuditResult,
     audit_epsilon,
     audit_noise_std,
-    expected_epsilon_lower_bound,
+    expected_lower_bound,
     one_run_audit,
 )
 from dfl_unlearn.evaluation.audits.canaries import retrain_with_canaries
@@ -31,7 +32,10 @@ from dfl_unlearn.evaluation.audits.distinguishers import (
     AdversaryKnowledge,
     count_distinguisher_errors,
 )
-from dfl_unlearn.evaluation.audits.epsilon_bounds import epsilon_lower_bound
+from dfl_unlearn.evaluation.audits.epsilon_bounds import (
+    epsilon_lower_bound,
+    mu_lower_bound,
+)
 from dfl_unlearn.evaluation.audits.references.replica_runner import (
     map_replicas,
     replica_rng_trees,
@@ -181,9 +185,9 @@ def test_noise_that_is_drawn_once_for_two_is_found(run, monkeypatch, protocol, f
 
 @pytest.mark.long
 def test_a_claim_above_the_ceiling_is_never_called_consistent(run):
-    audit = small(run, replace(MODEL, epsilon=4.0))
+    audit = small(run, replace(MODEL, epsilon=10.0))
     assert audit.verdict == "powerless"
-    assert "audit powerless: ceiling 1.37 < claimed 4" in str(audit)
+    assert "audit powerless: ceiling 1.67 < claimed 2" in str(audit)
 
 
 @pytest.mark.long
@@ -267,10 +271,32 @@ def test_scores_prove_much_of_a_known_gaussian_and_never_too_much(name):
     assert least < bound < gaussian_epsilon(3.0, 1e-5)
 
 
+@pytest.mark.statistical
+def test_the_bound_on_mu_is_close_and_exceeds_mu_as_rarely_as_gamma_allows():
+    # 200 audits of mu = 1 at gamma = 0.2. More than 60 above it have probability below
+    # 0.001; the estimate without confidence limits is above it half of the time.
+    bounds, estimates = [], []
+    for seed in range(200):
+        (count,) = count_distinguisher_errors(
+            known(),
+            *gaussians(1.0, 1000, seed=seed),
+            fitted=(500, 500),
+            names=("projection",),
+            delta=1e-5,
+            gamma=0.2,
+            gaussian=True,
+        )
+        wrong, missed = count.errors
+        bounds.append(mu_lower_bound(wrong, 500, missed, 500, 0.2))
+        estimates.append(-norm.ppf(wrong / 500) - norm.ppf(missed / 500))
+    assert sum(bound > 1 for bound in bounds) <= 60 < sum(e > 1 for e in estimates)
+    assert np.median(bounds) > 0.75
+
+
 def test_the_expected_bound_allows_for_bad_luck():
     # About the mean bound at the best threshold: 1,000 a world, gamma = .05.
     for shift, expected in ((1, 1.445), (2, 3.244), (3, 4.559)):
-        bound = expected_epsilon_lower_bound(shift, 1000, 1e-5, 0.05)
+        bound = expected_lower_bound(shift, 1000, 1e-5, 0.05)
         assert 0.6 * expected < bound < expected
 
 

@@ -11,6 +11,7 @@ from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
 CLAIM = AuditClaim(
     epsilon=1.0, delta=1e-5, scope="release", noise_std=0.4, sensitivity=0.05
 )
+GAUSSIAN = dataclasses.replace(CLAIM, mu=0.268)
 
 
 def audit(**changes):
@@ -90,6 +91,48 @@ def test_a_bound_above_the_claim_refutes_it():
     ).verdict == ("refuted")
 
 
+def test_counts_that_epsilon_allows_can_refute_mu():
+    counts = {"false_positives": 380, "false_negatives": 380}
+    assert audit(**counts).verdict == "consistent"
+    result = audit(claim=GAUSSIAN, **counts)
+    assert result.epsilon_lower < GAUSSIAN.epsilon
+    assert result.verdict == "refuted"
+    assert str(result).splitlines()[1:4] == [
+        "  tested: Gaussian DP with μ=0.268",
+        "  replicas 2000+2000 (evaluated 1000+1000)   FP 380   FN 380",
+        "  μ lower bound 0.450 (95 %)    ceiling of this audit 5.35    verdict: "
+        "REFUTED",
+    ]
+
+
+def test_power_and_controls_are_judged_by_mu_if_it_is_claimed():
+    claim = dataclasses.replace(CLAIM, epsilon=10.0, mu=2.0)
+    chance = {"false_positives": 500, "false_negatives": 500}
+    result = audit(claim=claim, negative_controls=(control(claim=claim),), **chance)
+    assert result.ceiling < claim.epsilon
+    assert result.verdict == "consistent"
+    assert "TP 1000): μ lower bound 2.56 → detected" in str(result)
+    few = audit(claim=claim, evaluated=(15, 15), false_positives=7, false_negatives=7)
+    assert "audit powerless: ceiling 1.55 < claimed 2" in str(few)
+
+
+def test_a_one_run_audit_does_not_test_mu():
+    result = one_run(claim=GAUSSIAN)
+    assert (result.mu_lower, result.verdict) == (0, one_run().verdict)
+    assert str(result) == str(one_run())
+
+
+def test_an_audit_of_format_1_opens_with_its_verdict():
+    counts = {"false_positives": 380, "false_negatives": 380}
+    stored = audit(negative_controls=(control(),), **counts)
+    record = json.loads(stored.to_json()) | {"format": 1}
+    for part in (record, *record["negative_controls"]):
+        del part["mu_lower"], part["mu_ceiling"], part["claim"]["mu"]
+    opened = AuditResult.from_json(json.dumps(record))
+    assert opened == stored
+    assert (opened.claim.mu, opened.verdict) == (None, "consistent")
+
+
 def test_a_claim_above_the_ceiling_is_powerless_and_never_passed():
     claim = dataclasses.replace(CLAIM, epsilon=8.0)
     result = audit(
@@ -159,14 +202,19 @@ def test_statistics_on_the_same_replicas_share_the_level():
 
 @pytest.mark.parametrize(
     "result",
-    [audit(), audit(negative_controls=(control(), control())), one_run()],
-    ids=["plain", "with controls", "one-run"],
+    [
+        audit(),
+        audit(negative_controls=(control(), control())),
+        one_run(),
+        audit(claim=GAUSSIAN),
+    ],
+    ids=["plain", "with controls", "one-run", "gaussian"],
 )
 def test_the_json_twin_is_equal(result):
     text = result.to_json()
     assert AuditResult.from_json(text) == result
     assert json.loads(text)["verdict"] == result.verdict
-    assert json.loads(text)["format"] == 1
+    assert json.loads(text)["format"] == 2
 
 
 @pytest.mark.parametrize(
@@ -179,7 +227,11 @@ def test_the_json_twin_is_equal(result):
         (("false_positives",), 1.5, "got 1.5"),
         (("evaluated",), [3000, 1000], "got 3000"),
         (("gamma",), 0.0, "gamma"),
-        (("format",), 2, "format must be 1"),
+        (("mu_lower",), 0.1, "mu_lower: must be 0.3"),
+        (("mu_ceiling",), 9.0, "mu_ceiling: must be 5.35"),
+        (("format",), 3, "format must be 1 or 2"),
+        (("format",), 1, "mu_lower"),
+        (("claim", "mu"), -1.0, "mu"),
         (("colour",), "red", "colour"),
         (("claim", "scope"), "everything", "scope"),
         (("claim", "nominal"), 1, "nominal"),
@@ -239,6 +291,9 @@ def test_a_claim_comes_from_its_certificate():
     claim = AuditClaim.of(certificate(proven))
     assert (claim.epsilon, claim.delta, claim.scope) == (1.0, 1e-5, "release")
     assert (claim.sensitivity, claim.nominal) == (0.05, False)
+    assert claim.mu == pytest.approx(claim.sensitivity / claim.noise_std)
+    other = dataclasses.replace(certificate(guessed), accountant="rdp")
+    assert AuditClaim.of(other).mu is None
     nominal = AuditClaim.of(certificate(guessed))
     assert nominal.nominal
     assert "nominal claim (ε=1" in str(audit(claim=nominal))

@@ -9,6 +9,7 @@ not change.
 the final models, which are a function of them.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -71,7 +72,12 @@ class LangevinExperiment:
         if certificate.covers_before:  # it states the noise on a sum of gradients
             step = run.config.local.learning_rate / int(run.data.sizes.max())
             std = step * certificate.noise_std
-            self.claim = replace(self.claim, noise_std=std, sensitivity=bound.shift)
+            # With full batches its curve is that of one Gaussian: alpha mu^2 / 2.
+            curve = zip(certificate.rdp_orders, certificate.rdp, strict=True)
+            mu = max(math.sqrt(2 * value / order) for order, value in curve)
+            self.claim = replace(
+                self.claim, noise_std=std, sensitivity=bound.shift, mu=mu
+            )
         self._noise_std = bound.noise_std
         # The distance allowed by contraction counts as the certified shift.
         gathered = accumulated_noise_std(bound.contraction, run.config.rounds + rounds)
