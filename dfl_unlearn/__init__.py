@@ -114,6 +114,7 @@ _TOPICS = {
         "compare": "dfl_unlearn.experiment.compare_protocols",
         "ProtocolComparison": "dfl_unlearn.experiment.compare_protocols",
         "evaluate": "dfl_unlearn.evaluation.evaluate_outcome",
+        "audit_epsilon": "dfl_unlearn.evaluation.audits.audit",
         "write_report": "dfl_unlearn.reporting.report",
     },
     "Figures": {
@@ -151,6 +152,10 @@ _TOPICS = {
         "metrics": "dfl_unlearn.evaluation.metrics",
         "measures": "dfl_unlearn.evaluation.metrics",
         "EvaluationView": "dfl_unlearn.evaluation.evaluate_outcome",
+        "audits": "dfl_unlearn.evaluation.audits.references.experiment_interface",
+        "OutputPerturbation": (
+            "dfl_unlearn.evaluation.audits.references.output_perturbation"
+        ),
         "PeerState": "dfl_unlearn.engine.state",
         "Cost": "dfl_unlearn.unlearning.contracts",
         "continue_training": "dfl_unlearn.engine.training.loop",
@@ -256,6 +261,7 @@ __all__ = [  # noqa: RUF022
     "compare",
     "ProtocolComparison",
     "evaluate",
+    "audit_epsilon",
     "write_report",
     # Figures
     "plot",
@@ -289,6 +295,8 @@ __all__ = [  # noqa: RUF022
     "metrics",
     "measures",
     "EvaluationView",
+    "audits",
+    "OutputPerturbation",
     "PeerState",
     "Cost",
     "continue_training",
@@ -342,6 +350,11 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip
     from dfl_unlearn.engine.training.defaults import converging
     from dfl_unlearn.engine.training.loop import continue_training
+    from dfl_unlearn.evaluation.audits.audit import audit_epsilon
+    from dfl_unlearn.evaluation.audits.references.experiment_interface import audits
+    from dfl_unlearn.evaluation.audits.references.output_perturbation import (
+        OutputPerturbation,
+    )
     from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate
     from dfl_unlearn.evaluation.metrics import measures, metrics
     from dfl_unlearn.experiment.compare_protocols import ProtocolComparison, compare

@@ -27,6 +27,7 @@ KINDS = (
     "methods",
     "baselines",
     "metrics",
+    "audits",
     "plots",
 )
 
@@ -123,6 +124,10 @@ def load_registry(kind: str) -> "Registry[Any]":
         "methods": ("dfl_unlearn.unlearning.contracts", "methods"),
         "baselines": ("dfl_unlearn.unlearning.contracts", "baselines"),
         "metrics": ("dfl_unlearn.evaluation.metrics", "metrics"),
+        "audits": (
+            "dfl_unlearn.evaluation.audits.references.experiment_interface",
+            "audits",
+        ),
         "plots": ("dfl_unlearn.reporting.plots", "plots"),
     }
     module, name = homes[kind]

@@ -39,13 +39,11 @@ from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     measured_std,
 )
 from dfl_unlearn.evaluation.audits.one_run import one_run_audit
-from dfl_unlearn.evaluation.audits.references.dispatch_newton_fine_tune import (
-    build_audit_experiment,
-)
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditExperiment,
     AuditSetting,
     ZeroNoiseTree,
+    build_audit_experiment,
     in_float64,
 )
 from dfl_unlearn.evaluation.audits.references.replica_runner import (

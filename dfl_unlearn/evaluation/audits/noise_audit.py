@@ -25,12 +25,10 @@ from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     largest_correlation,
     measured_std,
 )
-from dfl_unlearn.evaluation.audits.references.dispatch_newton_fine_tune import (
-    build_audit_experiment,
-)
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditExperiment,
     ZeroNoiseTree,
+    build_audit_experiment,
 )
 from dfl_unlearn.evaluation.audits.references.replica_runner import (
     Progress,

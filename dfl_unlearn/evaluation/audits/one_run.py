@@ -27,12 +27,10 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.canaries import Canaries, retrain_with_canaries
-from dfl_unlearn.evaluation.audits.references.dispatch_newton_fine_tune import (
-    build_audit_experiment,
-)
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditExperiment,
     AuditSetting,
+    build_audit_experiment,
 )
 from dfl_unlearn.evaluation.audits.references.noisy_fine_tune import (
     NoisyFineTuneExperiment,

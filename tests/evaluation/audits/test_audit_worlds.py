@@ -20,12 +20,10 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.references.dispatch_newton_fine_tune import (
-    build_audit_experiment,
-)
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ZeroNoiseTree,
+    build_audit_experiment,
 )
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     minimizer_or_fixed_point,

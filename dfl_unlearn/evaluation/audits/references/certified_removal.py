@@ -15,6 +15,7 @@ from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ReplicatedExperiment,
+    audits,
     in_float64,
     reference_noise,
     run_once_for_guarantee,
@@ -28,6 +29,7 @@ from dfl_unlearn.unlearning.protocols.baselines.certified_removal import (
 )
 
 
+@audits.register("certified-removal")
 class RemovalExperiment(ReplicatedExperiment):
     """Newton steps on a perturbed objective, compared with its exact minimizer."""
 

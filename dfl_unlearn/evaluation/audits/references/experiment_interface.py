@@ -30,9 +30,10 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     retain_set_of,
 )
 from dfl_unlearn.evaluation.audits.result import AuditClaim
+from dfl_unlearn.registry import Registry
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
-from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 
 
 class ZeroNoiseTree(RngTree):
@@ -168,6 +169,44 @@ class AuditExperiment(Protocol):
     def shift(self, rows: Tensor) -> float:
         """Return the distance of ``(N, P)`` rows from the target (sensitivity norm)."""
         ...
+
+
+audits: Registry[AuditExperiment] = Registry(
+    "audits", packages=("dfl_unlearn.evaluation.audits.references",)
+)
+"""Factories ``(setting, protocol)`` of audit experiments, by the protocol's name."""
+
+
+def build_audit_experiment(
+    setting: AuditSetting, protocol: UnlearningProtocol
+) -> AuditExperiment:
+    """Return the experiment registered for a protocol or its nearest base class."""
+    if getattr(protocol, "noise_mode", "simulated") != "simulated":
+        raise UnsupportedRequestError(
+            "noise_mode: must be 'simulated' for an audit, which has to be "
+            "repeatable, got 'secure'; audit the same protocol with "
+            "noise_mode='simulated' and note that this does not audit the operating "
+            "system's noise"
+        )
+    for name in map(unlearners.find, type(protocol).__mro__):
+        if name is not None and name in audits:
+            experiment: AuditExperiment = audits.get(name)(setting, protocol)
+            return experiment
+    raise unsupported_protocol_error(
+        protocol,
+        f"audits exist for {', '.join(audits)}, and @audits.register(name) adds one "
+        "for a registered protocol of that name",
+    )
+
+
+def unsupported_protocol_error(
+    protocol: UnlearningProtocol, remedy: str
+) -> UnsupportedRequestError:
+    """Return the error for a protocol, or a variant of one, that has no audit."""
+    return UnsupportedRequestError(
+        "protocol: must issue a certificate that the audit supports, got "
+        f"{protocol!r}; {remedy}; exact results need no audit"
+    )
 
 
 class ReplicatedExperiment:

@@ -25,6 +25,7 @@ from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ZeroNoiseTree,
+    audits,
     in_float64,
 )
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
@@ -40,6 +41,8 @@ from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaselin
 from dfl_unlearn.unlearning.protocols.baselines.langevin import Langevin, LangevinBound
 
 
+@audits.register("dp-gossip")
+@audits.register("langevin")
 class LangevinExperiment:
     """Private training with unlearning, compared with training on the retain set."""
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
+    audits,
     in_float64,
     reference_noise,
     run_once_for_guarantee,
@@ -29,6 +30,7 @@ from dfl_unlearn.tracing.independent_trainings import (
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import ClippingBall, NoisyFineTune
 
 
+@audits.register("noisy-fine-tune")
 class NoisyFineTuneExperiment:
     """Noised clipped models, compared with the centre or clipped retrained models."""
 

@@ -18,9 +18,13 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
+    audits,
     in_float64,
-    reference_noise,
     run_once_for_guarantee,
+    unsupported_protocol_error,
+)
+from dfl_unlearn.evaluation.audits.references.output_perturbation import (
+    OutputPerturbation,
 )
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     ExactTarget,
@@ -28,13 +32,15 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 
-class RewindExperiment:
+@audits.register("at-peer")
+class RewindExperiment(OutputPerturbation):
     """Rewound models, compared with retrained models under the same noise."""
 
-    stacked, single, first = True, False, False
+    stacked = True
 
     def __init__(self, setting: AuditSetting, protocol: AtPeer) -> None:
         """Train with and without the forget set, and execute the protocol once."""
@@ -75,39 +81,14 @@ class RewindExperiment:
         """Return the end of training on all data, ``(N, P)`` float64."""
         return self._seen["float64"].state.params
 
-    def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return all models after the protocol."""
-        return self._run_protocol(self.setting, params, tree)
-
-    def noised_release(
-        self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
+    def _run_protocol(
+        self, setting: AuditSetting, params: Tensor, tree: RngTree
     ) -> Tensor:
-        """Return noised models."""
-        shape = tuple(starts.shape[1:])
-        rows = starts + reference_noise(
-            shape, noise_std, trees, self.setting.request.request_id
-        )
-        return rows.to(self.setting.run.config.torch_dtype).double()
-
-    def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return all models after the protocol, in float64.
+        """Return all models after the protocol.
 
         A state at the target is given the checkpoints of retraining. The repeated steps
         then also end at the target, and only the noise remains.
         """
-        return self._run_protocol(self._exact, params, tree)
-
-    def uncorrected(self, params: Tensor) -> Tensor:
-        """Return the trained models."""
-        return params.double()
-
-    def shift(self, rows: Tensor) -> float:
-        """Return the distance of the stacked models from the retrained ones."""
-        return float((rows - self.target.rows).norm())
-
-    def _run_protocol(
-        self, setting: AuditSetting, params: Tensor, tree: RngTree
-    ) -> Tensor:
         view = setting.view(params, tree)
         past = self._seen[setting.run.config.dtype]
         if torch.equal(params.double(), self.target.rows):
@@ -118,6 +99,8 @@ class RewindExperiment:
 
 
 def _check_auditable(setting: AuditSetting, protocol: AtPeer) -> None:
+    if not isinstance(protocol.method, R2d):
+        raise unsupported_protocol_error(protocol, "use the method r2d")
     run, together = setting.run, protocol.reentry == "rewind_network"
     alone = run.topology.n == 1 and protocol.reentry == "requester"
     if not together and (not alone or protocol.gossip_rounds):

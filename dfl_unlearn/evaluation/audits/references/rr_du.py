@@ -13,8 +13,10 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ReplicatedExperiment,
+    audits,
     in_float64,
     run_once_for_guarantee,
+    unsupported_protocol_error,
 )
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     minimizer_or_fixed_point,
@@ -27,6 +29,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 _PATH_NUMBERS = 48  # number of values of a token's path that the distinguisher sees
 
 
+@audits.register("rr-du")
 class TokenWalkExperiment(ReplicatedExperiment):
     """A token walk from the mean model, compared with one from the exact minimizer."""
 
@@ -34,6 +37,8 @@ class TokenWalkExperiment(ReplicatedExperiment):
 
     def __init__(self, setting: AuditSetting, protocol: RrDu) -> None:
         """Solve for the target and execute the protocol once."""
+        if protocol.certify != "retrain":
+            raise unsupported_protocol_error(protocol, "set certify='retrain'")
         self.setting, self.protocol = setting, protocol
         self.target = minimizer_or_fixed_point(
             setting.without, setting.kept, stacked=False
