@@ -5,8 +5,8 @@ and tests mu if the certificate states one. It can refute a certificate but neve
 one, and it reports when it lacked the power to refute. The unlearned and reference
 replicas share only the data: each has its own training seed, batches, noise and random
 walks. The distinguisher knows the data, the forget set, the protocol and the exact
-target, but not the noise. Every audit includes negative controls (deliberately broken
-releases) and is ``invalid`` if it fails to refute them.
+target, but not the noise. By default an audit includes negative controls (deliberately
+broken releases) and is ``invalid`` if it fails to refute them.
 """
 
 import copy
@@ -77,6 +77,7 @@ def audit_epsilon(
     statistic: Statistic = "auto",
     canaries: Canaries = "none",
     noise_check: bool = True,
+    controls: bool = True,
     progress: Progress | None = None,
 ) -> AuditResult:
     """Audit a certificate by training and unlearning many replicas.
@@ -95,6 +96,8 @@ def audit_epsilon(
         canaries: Canaries that replace the forget set; see
             ``evaluation.audits.canaries``.
         noise_check: Whether to also measure the noise that the protocol adds.
+        controls: Whether to run the negative controls, which also measure the shift.
+            Without them a blind distinguisher is not reported as ``invalid``.
         progress: Callback that receives the progress; None shows it.
 
     Returns:
@@ -131,7 +134,7 @@ def audit_epsilon(
         )
         worlds = build_audit_experiment(setting, protocol)
         audit = _ManyRunAudit(setting, worlds, names, replicas, gamma, told)
-        return audit.run_all_stages(noise_check)
+        return audit.run_all_stages(noise_check, controls)
 
 
 class _ManyRunAudit:
@@ -163,7 +166,7 @@ class _ManyRunAudit:
         )
         self._seeds: list[str] = []
 
-    def run_all_stages(self, noise_check: bool) -> AuditResult:
+    def run_all_stages(self, noise_check: bool, controls: bool) -> AuditResult:
         """Run all stages."""
         claim, worlds = self._worlds.claim, self._worlds
         trees = self._replica_rng_trees("unlearned", self._replicas)
@@ -179,8 +182,12 @@ class _ManyRunAudit:
             self._replica_rng_trees("reference", self._replicas),
         )
         best, comparisons = self._best_error_count(claim, reference, unlearned)
-        control, silent = self._run_noise_free_control(claim, params, trees)
-        controls = (self._run_uncorrected_control(claim, params), control)
+        shift = None
+        broken: tuple[AuditResult, ...] = ()
+        if controls:
+            control, silent = self._run_noise_free_control(claim, params, trees)
+            broken = (self._run_uncorrected_control(claim, params), control)
+            shift = max(worlds.shift(rows) for rows in silent)
         std, numbers = self._measure_noise() if noise_check else (None, 0)
         return self._build_result(
             claim,
@@ -189,8 +196,8 @@ class _ManyRunAudit:
             self._replicas,
             noise_std_measured=std,
             noise_samples=numbers,
-            shift_measured=max(worlds.shift(rows) for rows in silent),
-            negative_controls=controls,
+            shift_measured=shift,
+            negative_controls=broken,
         )
 
     def _run_uncorrected_control(

@@ -100,6 +100,18 @@ def test_the_same_audit_gives_the_same_counts(run):
 
 
 @pytest.mark.long
+def test_an_audit_without_controls_has_the_same_counts_and_says_so(run):
+    full, bare = small(run, MODEL), small(run, MODEL, controls=False)
+    assert (bare.threshold, bare.false_positives, bare.false_negatives) == (
+        full.threshold,
+        full.false_positives,
+        full.false_negatives,
+    )
+    assert (bare.negative_controls, bare.shift_measured) == ((), None)
+    assert "negative control: not run" in str(bare)
+
+
+@pytest.mark.long
 def test_a_correction_left_out_is_refuted(run, monkeypatch):
     right = MeanModelVariant.correct
 
