@@ -81,6 +81,7 @@ DUAL_PAIRS = [
 CIFAR = ('data=["cifar10"]', 'places=["one model"]', 'settings=["random-10"]')
 JOBS = (
     job("audit_grid", "table.csv"),
+    job("audit_tight", "table.csv"),
     job("certified_images", "table.csv", "certified_images.png"),
     job("certified_networks", "table.csv", "accuracy.png"),
     job("certified_rewind", "table.csv", "certified_rewind.png"),
