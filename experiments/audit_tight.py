@@ -55,6 +55,7 @@ from dfl_unlearn import (
     zoo,
 )
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.evaluation.audits.epsilon_bounds import best_threshold_rule
 from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
 from dfl_unlearn.graph.data import GraphData
@@ -492,7 +493,8 @@ def audit(settings: Settings, instance: Instance, *, is_control: bool) -> AuditR
     mu = settings.mu * (NOISE_DEFICIT if is_control else 1)
     seed = 1000 * settings.seed + 2 * ROWS.index(instance) + is_control
     if instance.case is None:
-        return audit_graph_method(settings, instance.protocol, mu, seed=seed)
+        with limited_threads(1):  # a second thread slows tiny graphs down
+            return audit_graph_method(settings, instance.protocol, mu, seed=seed)
     run, protocol = instance.case(seed, mu)
     return audit_epsilon(
         run,
