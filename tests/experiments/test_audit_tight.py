@@ -1,0 +1,111 @@
+"""Audits of near-tight instances: no claim is refuted, and too little noise is."""
+
+import importlib
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from dfl_unlearn import audits, methods
+from dfl_unlearn.evaluation.audits.epsilon_bounds import mu_lower_bound
+
+ROOT = Path(__file__).parents[2]
+EXPERIMENTS = ROOT / "experiments"
+
+
+@pytest.fixture(scope="module")
+def tight():
+    sys.path.insert(0, str(EXPERIMENTS))
+    try:
+        yield importlib.import_module("audit_tight")
+    finally:
+        sys.path.remove(str(EXPERIMENTS))
+
+
+@pytest.fixture(scope="module")
+def table():
+    path = EXPERIMENTS / "expected" / "audit_tight.csv"
+    found = pd.read_csv(path, keep_default_na=False)
+    return found.set_axis((found.protocol + " " + found.variant).str.strip())
+
+
+def test_every_protocol_and_method_that_can_certify_has_an_instance(tight):
+    def built_in(registry):
+        names = registry.names()
+        return {
+            n for n in names if registry.get(n).__module__.startswith("dfl_unlearn")
+        }
+
+    certified = {
+        name
+        for name in built_in(methods)
+        if getattr(methods.get(name), "claim", None) == "certified"
+    }
+    expected = (built_in(audits) - {"at-peer"}) | certified  # it runs a method
+    assert {instance.protocol for instance in tight.ROWS} == expected
+
+
+def test_the_committed_table_refutes_controls_and_no_claim(tight, table):
+    assert list(table.index) == list(tight.INSTANCES)
+    assert (table.verdict == "consistent").all()
+    assert (table.lower_mu <= table.claimed_mu).all()
+    assert (table.tightness <= 1).all()
+    assert (table.control_refuted == (table.control_lower_mu > table.claimed_mu)).all()
+    close = table[(table.lower_mu >= 0.7 * table.claimed_mu) & table.control_refuted]
+    assert close.protocol.nunique() >= 3
+    assert ((table.tightness < 0.9) == (table.note != "")).all()
+
+
+def test_the_committed_bounds_follow_from_their_counts(tight, table):
+    for row in table.itertuples():
+        counts = row.false_positives, row.evaluated, row.false_negatives, row.evaluated
+        bound = mu_lower_bound(*counts, tight.FULL.gamma)
+        assert row.lower_mu == pytest.approx(bound, abs=1e-4), row.Index
+
+
+def test_the_page_of_results_quotes_the_table(table):
+    page = (ROOT / "docs" / "results.md").read_text()
+    for row in table.itertuples():
+        cells = (
+            f"`{row.protocol}`",
+            row.variant,
+            f"{row.tightness:.2g}" if row.tightness < 0.1 else f"{row.tightness:.2f}",
+            f"{row.lower_mu:.2f}",
+            f"{row.control_lower_mu:.2f}",
+            "yes" if row.control_refuted else "no",
+        )
+        assert f"| {' | '.join(cells)} |".replace("  ", " ") in page, row.Index
+
+
+@pytest.mark.slow
+def test_every_instance_is_as_tight_as_the_table_says(tight, table):
+    # The distance is measured without noise, so a few replicas suffice.
+    settings = replace(tight.FULL, replicas=40)
+    for name, instance in tight.INSTANCES.items():
+        found = tight.audited(settings, instance)["tightness"]
+        assert found == pytest.approx(table.tightness[name], abs=0.01), name
+
+
+@pytest.mark.long
+@pytest.mark.statistical
+def test_a_certificate_that_states_half_its_mu_ends_with_code_3(
+    tight, tmp_path, monkeypatch
+):
+    # Confidence 99 %; the same command with the true certificate refutes nothing.
+    monkeypatch.chdir(tmp_path)
+    words = ['instances=["dp-gossip"]', "replicas=400", "seed=0"]
+    tight.main(words)
+    right = tight.AuditResult.__post_init__
+
+    def halved(result):
+        object.__setattr__(
+            result, "claim", replace(result.claim, mu=result.claim.mu / 2)
+        )
+        right(result)
+
+    monkeypatch.setattr(tight.AuditResult, "__post_init__", halved)
+    with pytest.raises(SystemExit) as stop:
+        tight.main(words)
+    assert stop.value.code == 3
