@@ -31,7 +31,10 @@ from dfl_unlearn.evaluation.audits.distinguishers import (
     Statistic,
     count_distinguisher_errors,
 )
-from dfl_unlearn.evaluation.audits.epsilon_bounds import tested_lower_bound
+from dfl_unlearn.evaluation.audits.epsilon_bounds import (
+    epsilon_lower_bound,
+    tested_lower_bound,
+)
 from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
 from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
@@ -265,14 +268,17 @@ class _ManyRunAudit:
         return math.sqrt(variances.mean()), degrees_of_freedom(samples) * worlds.sources
 
     def _min_refuting_shift_to_noise(self, claim: AuditClaim) -> int:
-        """Return the smallest shift-to-noise ratio expected to refute the guarantee."""
+        """Return the smallest shift-to-noise ratio expected to refute epsilon.
+
+        That ratio refutes mu too, with a margin for an imperfectly fitted statistic.
+        """
         counted = self._replicas - self._replicas // 2
         gamma = self._gamma / len(self._names)
         for ratio in SHIFTS[:-1]:
-            expected = expected_lower_bound(
-                ratio, counted, claim.delta, gamma, gaussian=claim.gaussian
-            )
-            if expected > claim.limit:
+            if (
+                expected_epsilon_lower_bound(ratio, counted, claim.delta, gamma)
+                > claim.epsilon
+            ):
                 return ratio
         return SHIFTS[-1]
 
@@ -354,14 +360,13 @@ class _ManyRunAudit:
         return trees
 
 
-def expected_lower_bound(
-    shift: float, counted: int, delta: float, gamma: float, *, gaussian: bool = False
+def expected_epsilon_lower_bound(
+    shift: float, counted: int, delta: float, gamma: float
 ) -> float:
     """Return a pessimistic estimate of the bound for two shifted Gaussians.
 
     Both error counts are set two standard deviations above their expectation, and the
-    threshold is the best one for these counts. The bound is on mu if ``gaussian``, and
-    on epsilon otherwise.
+    threshold is the best one for these counts.
     """
     from scipy.special import ndtr
 
@@ -370,12 +375,13 @@ def expected_lower_bound(
         return min(counted, math.ceil(mean + 2 * math.sqrt(mean * (1 - rate)) - 1e-9))
 
     return max(
-        tested_lower_bound(
-            (unlucky(float(ndtr(-t))), unlucky(float(ndtr(t - shift)))),
-            (counted, counted),
+        epsilon_lower_bound(
+            unlucky(float(ndtr(-t))),
+            counted,
+            unlucky(float(ndtr(t - shift))),
+            counted,
             delta,
             gamma,
-            gaussian=gaussian,
         )
         for t in np.linspace(-1.0, shift + 1.0, 81)
     )

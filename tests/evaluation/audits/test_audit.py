@@ -23,7 +23,7 @@ from dfl_unlearn.evaluation.audits.audit import (
     AuditResult,
     audit_epsilon,
     audit_noise_std,
-    expected_lower_bound,
+    expected_epsilon_lower_bound,
     one_run_audit,
 )
 from dfl_unlearn.evaluation.audits.canaries import retrain_with_canaries
@@ -308,7 +308,7 @@ def test_the_bound_on_mu_is_close_and_exceeds_mu_as_rarely_as_gamma_allows():
 def test_the_expected_bound_allows_for_bad_luck():
     # About the mean bound at the best threshold: 1,000 a world, gamma = .05.
     for shift, expected in ((1, 1.445), (2, 3.244), (3, 4.559)):
-        bound = expected_lower_bound(shift, 1000, 1e-5, 0.05)
+        bound = expected_epsilon_lower_bound(shift, 1000, 1e-5, 0.05)
         assert 0.6 * expected < bound < expected
 
 
