@@ -91,7 +91,8 @@ def test_two_small_configurations_are_not_refuted(grid, tmp_path, monkeypatch):
     words = ["--preset", "quick"]
     grid.main(words)
     table = pd.read_csv(tmp_path / "runs" / "audit_grid" / "table.csv")
-    assert list(table.verdict) == ["consistent", "powerless"]
+    assert list(table.verdict) == ["consistent", "consistent"]
+    assert table.ceiling[1] < table.epsilon[1]  # only the test of mu has power here
     assert (table.epsilon_lower <= table.epsilon).all()
     before = table.seconds.tolist()
     grid.main(words)  # finished rows are kept
