@@ -5,7 +5,8 @@ below shows that the event is post-processing for it; anything else lowers it.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Any, Literal, get_args
 
 from dfl_unlearn._core import validate
@@ -78,20 +79,26 @@ class RunEvent:
     def to_json(self) -> dict[str, Any]:
         """Return the fields as JSON values."""
         reads = None if self.reads is None else sorted(self.reads)
-        return {**asdict(self), "reads": reads}
+        return {**vars(self), "reads": reads}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> "RunEvent":
         """Read what ``to_json`` returned."""
-        validate.one_of(get_args(EventKind), kind=stored["kind"])
         reads = None if stored["reads"] is None else frozenset(stored["reads"])
-        for source in reads or ():
-            validate.one_of(get_args(Source), reads=source)
-        return cls(**{**stored, "reads": reads})
+        return _validated(**{**stored, "reads": reads})
 
     def may_read(self, source: Source) -> bool:
         """Return whether the event read a source, or is not known not to."""
         return self.reads is None or source in self.reads
+
+
+@lru_cache(maxsize=4096)  # every request reads all earlier events several times
+def _validated(**fields: Any) -> RunEvent:
+    event = RunEvent(**fields)
+    validate.one_of(get_args(EventKind), kind=event.kind)
+    for source in event.reads or ():
+        validate.one_of(get_args(Source), reads=source)
+    return event
 
 
 def later_events(

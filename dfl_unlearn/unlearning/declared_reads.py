@@ -98,6 +98,8 @@ def requests_read_again(run: TrainedRun, event: RunEvent) -> list[str]:
     if event.reads is None:  # it may have read all that the run has
         held: set[Source] = {"training record"} if run.record is not None else set()
         event = replace(event, reads=frozenset({"unreleased state", *held}))
+    if not (event.may_read("unreleased state") or event.may_read("training record")):
+        return []
     events = (*run.events, event)
     positions = [k for k, each in enumerate(run.events) if each.kind == "request"]
     return [
