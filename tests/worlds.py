@@ -54,6 +54,10 @@ SETTINGS = {
             models=(MessageLoss(p=0.2), MarkovChurn(p_leave=0.05, p_return=0.5))
         ),
     },
+    "stored statistics": {
+        "rounds": 10,
+        "record": RecordPlan(parts=RECORD.parts | {"curvature"}, every=5),
+    },
     "alone": {"rounds": 10, "local": FULL},
 }
 """How networks are trained; every claim can be made under one of these."""
@@ -92,7 +96,7 @@ def trained(setting, size=1.0, label=0, twin=False, hidden=False, network="ring"
     if hidden:
         model = linearized(mlp((WIDTH,), CLASSES, hidden=(3,)), l2=0.1, bound=1.2)
     config = SimulationConfig(
-        dtype="float64", record=RECORD, evaluate_every=0, **SETTINGS[setting]
+        dtype="float64", evaluate_every=0, **{"record": RECORD} | SETTINGS[setting]
     )
     return simulate("single" if n == 1 else network, data, model, config)
 

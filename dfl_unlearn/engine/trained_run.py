@@ -732,7 +732,7 @@ def _events_of_changes(run: TrainedRun, changes: Mapping[str, Any]) -> list[RunE
             if each.name not in _NOT_OF_THE_STEPS
         )
         or changes.get("model", run.model) is not run.model
-        or changes.get("topology", run.topology) is not run.topology
+        or _mixes_differently(changes.get("topology", run.topology), run.topology)
     ):
         events.append(RunEvent(kind="settings", round=run.state.round))
     keep, kept = changes.get("data", run.data).keep, run.data.keep
@@ -740,6 +740,12 @@ def _events_of_changes(run: TrainedRun, changes: Mapping[str, Any]) -> list[RunE
     if "state" in changes or changes.get("personal") or restored:
         events.append(RunEvent(kind="replacement", round=run.state.round, reads=None))
     return events
+
+
+def _mixes_differently(one: Topology, other: Topology) -> bool:
+    if one is other:
+        return False
+    return one.n != other.n or bool((one.weights != other.weights).nnz)
 
 
 def continuation_config(run: TrainedRun) -> SimulationConfig:

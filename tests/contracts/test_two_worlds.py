@@ -129,7 +129,7 @@ def test_a_linearized_network_has_every_claim_of_a_linear_model(name):
         ("langevin", "private, full batches", "server"),
         ("langevin", "private, full batches", "single"),
         ("newton-fisher, from zero", "usual", "server"),
-        ("one-shot-newton, view", "usual", "server"),
+        ("one-shot-newton, view", "stored statistics", "server"),
         ("rr-du, capped", "usual", "server"),
     ],
 )

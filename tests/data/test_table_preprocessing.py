@@ -214,10 +214,12 @@ def test_a_sweep_of_an_earlier_version_gets_more_unscaled_cases(tmp_path):
     patients().to_csv(tmp_path / "t.csv", index=False)
     data = {"use": "table", "file": str(tmp_path / "t.csv"), "label": "ill"}
     base = {"topology": {"use": "ring", "n": 3}, "data": {**data, "peer": "site"}}
-    old = {**base, "data": {**base["data"], "legacy": True, "statistics": "none"}}
+    earlier = {"legacy": True, "legacy_cells": True, "statistics": "none"}
+    old = {**base, "data": {**base["data"], **earlier}}
     run_sweep(Sweep(base=old, axes={"training.rounds": [1]}), place := tmp_path / "old")
     plan = json.loads((place / "sweep.json").read_text())
-    del plan["base"]["data"]["legacy"], plan["base"]["data"]["statistics"]
+    for key in earlier:
+        del plan["base"]["data"][key]
     (place / "sweep.json").write_text(json.dumps(plan))
     run_sweep(Sweep(base=base, axes={"training.rounds": [1, 2]}), place)
     cases = [json.loads(x.read_text()) for x in place.glob("cases/*/config.json")]

@@ -209,7 +209,7 @@ def reads_too_often(seed):
 def state_goes_along(seed):
     """The same released model, with and without the momentum of training."""
     run = small_run(seed, momentum=0.9)
-    bare = run.replaced(state=PeerState(params=run.state.params, round=run.state.round))
+    bare = replace(run, state=replace(run.state, slots={}))  # with the same noise key
     protocol = NewtonFisher(recovery_rounds=2)
     one, other = (unlearn(r, SMALL, protocol).state.params for r in (run, bare))
     return not detectors.same_bits(one, other)
