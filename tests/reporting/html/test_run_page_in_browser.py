@@ -230,7 +230,7 @@ def test_a_click_on_a_peer_shows_whom_it_reached_and_who_reached_it(browser, fil
 
 def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_path):
     label = "<b>x</b><img src=x onerror=alert(3)>"
-    topology = Topology.from_graph(nx.path_graph(3), labels=("a", "b", label))
+    topology = Topology.from_graph(nx.cycle_graph(3), labels=("a", "b", label))
     run = made_run(n=3)
     file = write_report(run.replaced(topology=topology), tmp_path / "page.html")
     with opened(browser, file) as page:
