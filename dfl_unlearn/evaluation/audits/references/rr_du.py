@@ -22,6 +22,7 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     minimizer_or_fixed_point,
 )
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.shared_assumptions import network_guarantee
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
@@ -49,6 +50,8 @@ class TokenWalkExperiment(ReplicatedExperiment):
         self._base = setting.view(run.state.params, run.rng)
         route = protocol.route(self._base, setting.request)
         self._claim = Claim.of(protocol, self._base, setting.request, route)
+        statement = self._claim.certificate(self._base, setting.request)
+        self._guarantee = network_guarantee(self._base, setting.request, statement)
         # The certificate's noise may cover several releases; audit the initial one.
         self.claim = replace(
             claim,
@@ -84,6 +87,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
             token = _RetainOnlyToken(
                 self.protocol, view, self.setting.request, tree, route, claim
             )
+            token.guarantee = self._guarantee  # the altered noise has none of its own
             path = _TokenPathRecorder(self._hops)
             token.walk(path)
             found.append(path.points())
