@@ -23,7 +23,8 @@ class TensorBatch:
     Attributes:
         inputs: Shape ``(R, ...)``: uint8 images, or float32 or float64 features.
         labels: Shape ``(R,)``: int64 classes, or float32 or float64 regression targets.
-            With K >= 2 labels per sample the shape is ``(R, K)``.
+            With K >= 2 labels per sample the shape is ``(R, K)``. Targets for a
+            custom loss, such as masks, may have any shape ``(R, ...)``.
     """
 
     inputs: Tensor
@@ -53,10 +54,10 @@ class TensorBatch:
                 "column, shape (samples, 1)"
             )
         rows, shape = len(self.inputs), tuple(self.labels.shape)
-        if shape[:1] != (rows,) or len(shape) > 2 or shape[1:] in ((0,), (1,)):
+        if shape[:1] != (rows,) or 0 in shape[1:] or shape[1:] == (1,):
             raise DataError(
                 f"labels: must have the shape ({rows},), or ({rows}, K) for K >= 2 per "
-                f"sample, got {shape}; pass one number or one vector per sample"
+                f"sample, got {shape}; pass one number or one array per sample"
             )
 
     def __repr__(self) -> str:
@@ -82,7 +83,7 @@ class TensorBatch:
     @property
     def label_columns(self) -> int:
         """The number K of labels per sample if there are several, else 0."""
-        return self.labels.shape[1] if self.labels.ndim == 2 else 0
+        return self.labels.shape[1:].numel() if self.labels.ndim > 1 else 0
 
 
 def label_groups(labels: Tensor) -> Tensor:
@@ -108,7 +109,8 @@ def check_values(
         DataError: Naming the first invalid sample.
     """
     inputs, labels = batch.inputs, batch.labels
-    if batch.is_regression != (num_classes == 0):
+    masks = not num_classes and batch.label_columns  # they may be integers
+    if batch.is_regression != (num_classes == 0) and not masks:
         needed = "int64 classes" if num_classes else "floating-point targets"
         raise DataError(
             f"{place}: labels must be {needed} (num_classes={num_classes}), got "

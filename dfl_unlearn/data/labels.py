@@ -10,7 +10,8 @@ as follows:
 - Anything else (0 and 255; 3 and 7; -1 and 1) is a set of codes, mapped in order.
 
 Several labels per sample are binary classes if all are 0 or 1 (multi-label), and
-targets of a regression if they are other floats (multi-target).
+targets of a regression if they are other floats (multi-target). Other integers, and
+arrays of several dimensions such as masks, are kept as they are for a custom loss.
 """
 
 import logging
@@ -97,7 +98,7 @@ def encode_labels(
         return _encode_string_labels(parts, num_classes, stated, record, trained)
     numbers = [torch.as_tensor(part) for part in parts]
     unsaid = num_classes is None and stated is None
-    if any(part.ndim == 2 for part in numbers):
+    if any(part.ndim > 1 for part in numbers):
         return _encode_label_columns(numbers, num_classes, stated, record)
     if num_classes == 0 or (unsaid and numbers[0].is_floating_point()):
         if unsaid:
@@ -340,16 +341,26 @@ def _encode_label_columns(
                 f"{record(0, 0)}, got {part.shape[1:].numel()}; give every sample the "
                 "same label columns"
             )
-    if num_classes not in (None, 0, 2) or stated not in (None, (0, 1)):
+    masks = parts[0].ndim > 2
+    if num_classes not in (None, 0, 0 if masks else 2) or stated not in (
+        None,
+        None if masks else (0, 1),
+    ):
         raise InvalidArgumentError(
             "num_classes, classes: must be left out for several labels per sample, got "
-            f"{validate.safe_repr(stated or num_classes)}; each is 0 or 1, or with "
-            "num_classes=0 a regression target. For one-hot labels give "
-            "labels.argmax(1)"
+            f"{validate.safe_repr(stated or num_classes)}; each is 0 or 1, or a "
+            "regression target, or "
+            "a custom loss interprets it. For one-hot labels give labels.argmax(1)"
+        )
+    floats = any(part.is_floating_point() for part in parts)
+    if masks:
+        return _to_regression_targets(parts) if floats else parts, LabelEncoding(
+            count=0
         )
     others = [torch.nonzero((part != 0) & (part != 1)) for part in parts]
     binary, unsaid = not any(map(len, others)), num_classes is None and stated is None
-    floats = any(part.is_floating_point() for part in parts)
+    if unsaid and not (floats or binary):
+        return parts, LabelEncoding(count=0, found=True)
     if num_classes == 0 or (unsaid and floats and not binary):
         return _to_regression_targets(parts), LabelEncoding(count=0, found=unsaid)
     for at, wrong in enumerate(others):

@@ -10,6 +10,7 @@ from dfl_unlearn.data.float_labels import distinct_integer_targets, to_classific
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
 from dfl_unlearn.engine.config import SimulationConfig, trainers
+from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.trainers.least_squares import LeastSquares
 from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.models.as_model import treats_labels_as_classes
@@ -91,6 +92,34 @@ def float_labels_to_classes(
         validate.safe_repr(values[:10]),
     )
     return to_classification(data)
+
+
+def check_batches(data: PeerData, model: FlatModel, config: SimulationConfig) -> None:
+    """Reject or announce the steps that cannot be those of a plain PyTorch loop."""
+    if not model.coupling or not config.local.known:
+        return
+    requested_or_default_kernel(model, config)  # rejects clipping with statistics
+    if config.clip_norm is not None and model._loss is not None:
+        model._loss.check_single_samples()
+        _log.warning(
+            "loss: is computed for each sample alone and averaged, since gradients are "
+            "clipped per sample; steps therefore differ from PyTorch's for %s",
+            model.coupling,
+        )
+    size, sizes = config.local.batch_size, data.sizes
+    single = (sizes if size is None else sizes % size) == 1
+    if model.least_batch > 1 and (size == 1 or sizes.max() == 1):
+        raise InvalidArgumentError(
+            "local.batch_size: must give batch normalization at least 2 samples, got "
+            "batches of 1; raise it, or use FlatModel.from_module(module, loss, "
+            "batch_norm='replace')"
+        )
+    if model.least_batch > 1 and single.any():
+        _log.warning(
+            "local.batch_size: leaves a last batch of one sample at %d peers, which "
+            "batch normalization cannot normalize; that batch has no gradient",
+            single.sum(),
+        )
 
 
 def bind_topology_schedule(

@@ -53,6 +53,7 @@ from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Guard, Transport
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
+from dfl_unlearn.engine.preprocessed_module import is_standardized, with_preprocessing
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.rejected_attempts import Refusals
@@ -180,8 +181,14 @@ class TrainedRun:
     joins: tuple[Join, ...] = ()
 
     @property
-    def score(self) -> Literal["accuracy", "mse", "loss"]:
-        """Name of the test metric; ``loss`` is used for language models."""
+    def score(self) -> Literal["accuracy", "mse", "loss", "metric"]:
+        """Name of the test metric.
+
+        It is ``loss`` for language models and for targets that only a custom loss
+        understands, and ``metric`` if the model has one of its own.
+        """
+        if self.model.own_score is not None:
+            return self.model.own_score.name
         if self.data.num_classes:
             return "accuracy"
         return "loss" if self.model.reads_texts else "mse"
@@ -190,7 +197,7 @@ class TrainedRun:
     def rising_score(self) -> str:
         """Display name of the metric in ``history.accuracy``; higher is better."""
         words = {"mse": "negative mean squared error", "loss": "negative mean loss"}
-        return words.get(self.score, "test accuracy")
+        return words.get(self.score, f"test {self.score}")
 
     @property
     def curve_test_set(self) -> TensorBatch:
@@ -208,7 +215,7 @@ class TrainedRun:
         topology: Topology | nx.Graph | NDArray[Any] | str | Path,
         data: PeerData,
         model: FlatModel | nn.Module | str,
-        states: Tensor | str | Path,
+        states: Tensor | Sequence[Mapping[str, Tensor]] | str | Path,
         config: SimulationConfig | None = None,
     ) -> "TrainedRun":
         """Create a run from models that were trained elsewhere.
@@ -219,8 +226,9 @@ class TrainedRun:
             topology: The communication graph, as ``simulate`` takes it.
             data: The peers' local datasets.
             model: The model, likewise.
-            states: One row of parameters per peer, shape ``(N, P)``; or a ``.npz`` or
-                ``.safetensors`` file with the one array ``params``, or a ``.npy``.
+            states: One ``state_dict`` of the module per peer; or one row of parameters
+                per peer, shape ``(N, P)``; or a ``.npz`` or ``.safetensors`` file with
+                the one array ``params``, or a ``.npy``.
             config: Settings for any further training; its seed determines all further
                 randomness.
 
@@ -240,7 +248,13 @@ class TrainedRun:
         config = closed_form_if_ridge_head(config, model)
         if isinstance(states, str | Path):
             states = torch.from_numpy(read_arrays(states, names=("params",))["params"])
-        validate.of_type(Tensor, why="or the path of a file", states=states)
+        elif isinstance(states, list | tuple) and states:
+            for own in states:
+                validate.of_type(Mapping, why="a peer's state_dict()", states=own)
+            states = torch.stack([model.from_state_dict(own).cpu() for own in states])
+        why = "a list with one state dict per peer, or the path of a file"
+        validate.of_type(Tensor, why=f"or {why}", states=states)
+        assert isinstance(states, Tensor)
         if not states.is_floating_point():
             raise InvalidArgumentError(
                 f"states: must be float32 or float64, got {states.dtype}; convert them"
@@ -351,13 +365,16 @@ class TrainedRun:
 
         return join_peer(self, samples, neighbors=neighbors, name=name, ids=ids)
 
-    def module(self, peer: int | str) -> nn.Module:
+    def module(self, peer: int | str, *, preprocess: bool | None = None) -> nn.Module:
         """Return a copy of a peer's model as a PyTorch module, in evaluation mode.
-
-        It takes floating-point inputs of the run's dtype; divide uint8 images by 255.
 
         Args:
             peer: The peer's index or name; it must not have left.
+            preprocess: With True, the result takes raw samples: the rows of a table, as
+                a DataFrame or a tensor, or uint8 images. Its attribute ``module`` is
+                the result of False, which takes what training saw: standardized
+                columns, and images divided by 255, in the run's dtype. None is False,
+                with a warning if columns were standardized.
 
         Example:
             >>> from dfl_unlearn import PeerData, simulate
@@ -367,7 +384,8 @@ class TrainedRun:
             (5, 10)
         """
         params = personalized_params(self.state.params, self.personal)
-        return standalone_module(self.model, params[self.topology.member(peer)])
+        module = standalone_module(self.model, params[self.topology.member(peer)])
+        return with_preprocessing(module, self.data, preprocess)
 
     @property
     def events(self) -> tuple[RunEvent, ...]:
@@ -789,6 +807,8 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
             f"; classes 0 to {data.num_classes - 1} are the labels "
             f"{validate.safe_repr(data.classes)}"
         )
+    if is_standardized(data):
+        facts["data"] += "; standardized, so raw rows need module(..., preprocess=True)"
     if run.model.replaced:
         facts["model"] += f", {len(run.model.replaced)} batch normalizations replaced"
     if part := describe_scored_test_samples(run):
@@ -844,7 +864,11 @@ def _format_sample_counts(rows: NDArray[np.int64]) -> str:
 def _format_model(run: TrainedRun) -> str:
     recipe = run.model.recipe or {}
     name = str(recipe.get("use", "custom module"))
-    words = f"{name}, {run.model.size:,} parameters, {run.model.loss_label} loss"
+    words = (
+        f"{name}, {run.model.num_parameters:,} parameters, {run.model.loss_label} loss"
+    )
+    if run.model.statistics:
+        words += f", {len(run.model.statistics):,} running statistics"
     if name == "linearized":
         return f"{words}, network: {recipe['network']}"
     if getattr(run.model, "start", None) is not None:

@@ -384,8 +384,16 @@ class EvaluationView:
 
         Returns:
             Data term of the loss, shape ``(N, B)`` float64.
+
+        Raises:
+            UnsupportedRequestError: If the loss only compares the samples of a batch.
         """
         model, params = self.model, self.state.params
+        if model._loss is not None and model._loss.needs_pairs:
+            raise UnsupportedRequestError(
+                "metric: needs the loss of single samples, got one that only compares "
+                "the samples of a batch; use parameter-distance, or the test score"
+            )
         out = torch.empty(self.n, len(batch), dtype=torch.float64)
         if type(model) is FlatModel and model.loss_name != "custom":
             for rows, found in self.predictions(batch):
@@ -477,6 +485,11 @@ class EvaluationView:
             raise UnsupportedRequestError(
                 f"{metric}: needs one label per sample, got {self.data.label_columns}; "
                 "use an attack on the loss, such as mia-loss-auc"
+            )
+        if (own := self.model.own_score) is not None:
+            raise UnsupportedRequestError(
+                f"{metric}: needs predictions of the labels, got targets that only the "
+                f"model's loss understands; use test-{own.name} or mia-loss-auc"
             )
         if not classes and self.model.reads_texts:
             raise UnsupportedRequestError(

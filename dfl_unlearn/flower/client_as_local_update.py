@@ -221,8 +221,8 @@ class _AppCaller:
         except InvalidArgumentError as error:
             raise UnsupportedModelError(
                 f"app: must change trained parameters only, got other buffers or "
-                f"frozen or tied weights from {sender}; use GroupNorm in place of "
-                "BatchNorm, or flower.run_app, which averages all arrays"
+                f"frozen or tied weights from {sender}; use batch_norm='train', or "
+                "flower.run_app, which averages all arrays"
             ) from error
 
     def _warn_if_untrained(self, missing: list[str]) -> None:

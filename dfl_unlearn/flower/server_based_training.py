@@ -415,7 +415,9 @@ class _ClientWork(LocalWork):
     def _build_kernel(
         self, data: LocalData, model: FlatModel, rule: StepRule
     ) -> Kernel:
-        self._proximal = ProximalKernel(super()._build_kernel(data, model, rule))
+        self._proximal = ProximalKernel(
+            super()._build_kernel(data, model, rule), rule.statistics
+        )
         return self._proximal
 
     def train_with_fresh_optimizer(

@@ -1,16 +1,18 @@
 """A module and its loss as pure functions of one flat parameter vector.
 
 One peer's parameters are a ``(P,)`` vector in torch's parameter order; those of all
-peers are one ``(N, P)`` tensor. The module only defines the architecture and holds no
+peers are one ``(N, P)`` tensor. The running statistics of batch normalization follow
+the parameters in that vector. The module only defines the architecture and holds no
 state that training changes.
 """
 
 import copy
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, Protocol, get_args
+from typing import Any, Protocol, cast, get_args
 
 import torch
 from torch import Tensor, nn
@@ -24,6 +26,7 @@ from dfl_unlearn.errors import (
     MissingInputError,
     UnsupportedModelError,
 )
+from dfl_unlearn.models.custom_targets import OwnScore
 from dfl_unlearn.models.losses import (
     CustomLoss,
     KnownLoss,
@@ -37,9 +40,14 @@ from dfl_unlearn.models.modules.batch_norm_replacement import (
     with_group_norm_for_batch_norm,
 )
 from dfl_unlearn.models.modules.dry_run import ModelDryRun, check_shapes
+from dfl_unlearn.models.modules.earlier_rules import (
+    follows_earlier_rules,
+    with_earlier_rules,
+)
 from dfl_unlearn.models.modules.embeddings import add_token_cast_hooks
 from dfl_unlearn.models.modules.explicit_generator_dropout import (
     Dropout,
+    dropout_generator,
     training_mode_if_dropout,
 )
 from dfl_unlearn.models.modules.float64_support import (
@@ -61,18 +69,22 @@ from dfl_unlearn.models.modules.output_to_logits import (
     Meaning,
     SingleOutput,
     extract_logits,
+    select_logits,
 )
 from dfl_unlearn.models.modules.pretraining_assumptions import (
     Saw,
+    coupled_samples_assumption,
     dropout_assumption,
     existing_weights_assumption,
     with_initial_weights_assumption,
 )
+from dfl_unlearn.models.modules.running_statistics import RunningStatistics
 from dfl_unlearn.models.modules.unwrapping import unwrap_module
 from dfl_unlearn.models.modules.validation import (
     BatchNorm,
     check_module_supported,
     has_dropout,
+    untrained_batch_norm_layers,
 )
 from dfl_unlearn.models.modules.vmap_recurrent import add_initial_state_hooks
 from dfl_unlearn.models.sequential.batched_prediction import peer_outputs_on_same_inputs
@@ -92,6 +104,8 @@ from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
 from dfl_unlearn.rng import RngTree
 
 __all__ = ["FlatModel", "LinearLayer", "LinearStack", "Loss", "Segment"]
+
+_log = logging.getLogger(__name__)
 
 
 class LabelledSamples(Protocol):
@@ -116,8 +130,11 @@ class FlatModel:
     device of the parameters it is given; uint8 inputs are scaled to floats in [0, 1].
 
     Attributes:
-        size: P, the number of parameters.
+        size: P, the number of parameters and running statistics.
         segments: Position of each named parameter in the vector, in torch's order.
+        statistics: The running statistics, which follow them; false if there are none.
+        least_batch: Fewest samples of a training step: 2 if batch normalization would
+            see one value per channel in a single sample, else 1.
         l2: Weight lambda of the term ``(lambda/2) ||params||^2`` in ``loss``.
         loss_name: ``cross-entropy``, ``binary-logistic`` (one logit z, labels 0 and
             1), ``squared-error`` (``(z - y)^2 / 2``) or ``custom``.
@@ -128,7 +145,8 @@ class FlatModel:
         convolutions: The same for convolutions with max-pooling and linear layers.
         feature_layer: Name of the layer whose input is the feature vector, or None.
         drops: Whether it has dropout, which is active only in training steps.
-        random: Whether the dropout comes from torch or from the module's own code.
+        random: Whether the dropout comes from torch or from the module's own code, or
+            that code computes other outputs in training mode.
         replaced: Names of layers that ``batch_norm="replace"`` replaced.
         saw: The provenance of the module's values, as stated to ``from_module``.
         start: Initial parameters, shape ``(P,)``; None if they are drawn at random, as
@@ -138,6 +156,9 @@ class FlatModel:
         label_columns: The number K of labels per sample if there are several, else 0;
             see ``models.multi_label``. ``loss_name`` is then ``custom``.
         label_loss: The built-in loss of each of those labels, or None.
+        metric: The user's metric; see ``from_module``.
+        own_score: How it is scored if its outputs are no predictions of the targets;
+            see ``models.custom_targets``.
         only_float32: Whether the module's code can compute only in float32.
         recast: Whether its outputs have a different dtype than its inputs.
         zero_start: Whether ``init`` returns zeros; for models that need no symmetry
@@ -161,7 +182,12 @@ class FlatModel:
     """
 
     rows_at_a_time = 1024
+    statistics = RunningStatistics()
+    least_batch = 1
+    metric: Loss | None = None
+    own_score: OwnScore | None = None
     label_columns = 0
+    _ignored_label = -100  # of a torch loss that has a name here; only masks have it
     _linear = False  # one linear layer with ``label_loss``
     label_loss: KnownLoss | None = None
     reads_texts = False
@@ -188,6 +214,8 @@ class FlatModel:
         self.loss_name: LossName
         self.loss_name, self._loss = resolve_loss(loss)
         self._averages_labels = callable(loss)  # as torch's losses do
+        if self._loss is None and getattr(loss, "ignore_index", -100) != -100:
+            self._ignored_label = cast(Any, loss).ignore_index
         module = unwrap_module(module)
         self.replaced: tuple[str, ...] = ()
         if batch_norm == "replace":
@@ -211,9 +239,15 @@ class FlatModel:
         for name, parameter in self._module.named_parameters():
             self.segments[name] = Segment(self.size, tuple(parameter.shape))
             self.size += parameter.numel()
-        # Buffers are constants, as are running statistics with batch_norm="freeze".
-        self._buffers = {
-            name: buffer.detach() for name, buffer in self._module.named_buffers()
+        if batch_norm == "train" and (
+            statistics := RunningStatistics.of(self._module, self.size)
+        ):
+            self.statistics = statistics
+            self.size += len(statistics)
+        self._buffers = {  # the constants
+            name: buffer.detach()
+            for name, buffer in self._module.named_buffers()
+            if name not in self.statistics.segments
         }
         self.structure = recognize_linear_stack(
             self._module, self.segments, self.loss_name
@@ -235,24 +269,28 @@ class FlatModel:
         loss: KnownLoss | Loss,
         *,
         l2: float = 0.0,
-        batch_norm: BatchNorm = "refuse",
+        batch_norm: BatchNorm = "train",
         feature_layer: str | None = None,
         saw: Saw | None = None,
         start: Start = "own",
+        logits: int | str | None = None,
+        metric: Loss | None = None,
     ) -> "FlatModel":
-        """Create a model from any module that processes samples independently.
+        """Create a model that trains as the module and the loss do in PyTorch.
 
         Args:
-            module: It is copied; it must draw no random numbers when it is called.
-            loss: A name (see ``loss_name``), or a function of outputs and labels that
-                returns one value per sample, shape ``(B,)``. Torch's losses are used
-                without their batch reduction; ``nn.CrossEntropyLoss()`` and
+            module: It is copied; it may draw random numbers only in training mode.
+            loss: A name (see ``loss_name``), or a function or module of outputs and
+                labels. It returns the loss of the batch, or one value per sample,
+                shape ``(B,)``, which are averaged. ``nn.CrossEntropyLoss()`` and
                 ``nn.BCEWithLogitsLoss()`` are mapped to the named losses. Over several
                 labels per sample, a named loss is summed, and any other is averaged.
             l2: lambda >= 0.
-            batch_norm: ``refuse`` raises an error, ``freeze`` makes the running
+            batch_norm: ``train`` gives each peer running statistics, which are averaged
+                like parameters unless they are among the run's ``local_layers``.
+                Private training needs independent samples: ``freeze`` makes the
                 statistics constants, and ``replace`` substitutes group normalization,
-                using Opacus.
+                using Opacus. ``refuse`` raises an error.
             feature_layer: Name of the layer whose input is the feature vector. None
                 selects the final linear layer of an ``nn.Sequential`` with an earlier
                 layer that has parameters; other models then have no features.
@@ -263,6 +301,11 @@ class FlatModel:
                 lower the status.
             start: Initialize training with the module's ``own`` weights, trained or
                 not, or with ``fresh`` ones drawn from the run's seed.
+            logits: The index, key or attribute of the logits, if the module returns
+                several tensors and none of them is named ``logits``.
+            metric: The score on data without classes: a function of outputs and targets
+                that returns one value for a batch of up to 1,024 samples, or one per
+                sample. Higher is better.
 
         Returns:
             The model.
@@ -274,9 +317,24 @@ class FlatModel:
             module, loss, l2=l2, batch_norm=batch_norm, feature_layer=feature_layer
         )
         add_token_cast_hooks(model._module)
+        if logits is not None:
+            validate.of_type((int, str), why="an index or a key", logits=logits)
+            select_logits(model._module, logits)
+        if metric is not None:
+            function = cast(type, Callable)
+            validate.of_type(function, why="of outputs and targets", metric=metric)
+            model.metric = metric
+        if batch_norm == "freeze" and (layers := untrained_batch_norm_layers(module)):
+            _log.warning(
+                "batch_norm: 'freeze' keeps the statistics of %d layers that have "
+                "never seen data, such as %r, so they normalize nothing; use 'train', "
+                "or for private training 'replace'",
+                len(layers),
+                layers[0],
+            )
         model.saw = saw
         if start == "own":
-            model.start = module_initial_params(model._module)
+            model.start = model._flat_values(model._module)
         _ = model.condition, model._constants  # before calls leave caches in the module
         return model
 
@@ -292,8 +350,48 @@ class FlatModel:
     def _inherited(self, *, start: bool) -> Assumption | None:
         loss = self._loss and self._loss.holders
         return existing_weights_assumption(
-            self._module, self.saw, start=start, loss=loss
+            self._module,
+            self.saw,
+            start=start,
+            loss=loss,
+            statistics=self.statistics.segments,
         )
+
+    def _flat_values(self, module: nn.Module) -> Tensor:
+        buffers = dict(module.named_buffers())
+        return module_initial_params(module, self.statistics.entries(buffers))
+
+    @property
+    def num_parameters(self) -> int:
+        """Number of leading entries of the vector that have a gradient."""
+        return self.size - len(self.statistics)
+
+    @property
+    def uses_training_mode(self) -> bool:
+        """Whether training steps run the module in training mode."""
+        return self.random or bool(self.statistics)
+
+    @property
+    def coupling(self) -> str:
+        """What makes a batch's loss differ from the mean over its samples, or ""."""
+        if self.statistics:
+            return "batch normalization"
+        return "" if self._loss is None else self._loss.coupling
+
+    @property
+    def follows_earlier_rules(self) -> bool:
+        """Whether it is the result of ``with_earlier_rules``."""
+        return follows_earlier_rules(self._module)
+
+    def with_earlier_rules(self) -> "FlatModel":
+        """Return a copy for a run of an earlier version; see ``earlier_rules``."""
+        earlier = copy.copy(self)
+        earlier._module = with_earlier_rules(self._module)
+        earlier._loss, earlier._tried = self._loss and self._loss.unreduced(), None
+        if not has_dropout(self._module):  # the next dry run decides
+            earlier.random = False
+        earlier.own_score = None
+        return earlier
 
     def notes_dropout(self) -> None:
         """Record that the module's layers draw random numbers in training."""
@@ -370,7 +468,8 @@ class FlatModel:
     def __repr__(self) -> str:
         """Return name or class, size and loss in one line."""
         name = (self.recipe or {}).get("use", type(self._module).__name__)
-        return f"FlatModel({name}, {self.size:,} parameters, {self.loss_label} loss)"
+        size = f"{self.num_parameters:,} parameters"
+        return f"FlatModel({name}, {size}, {self.loss_label} loss)"
 
     @property
     def loss_label(self) -> str:
@@ -395,6 +494,8 @@ class FlatModel:
     @property
     def step_condition(self) -> Assumption | None:
         """The assumption added to guarantees that analyse training steps, or None."""
+        if self.coupling:
+            return coupled_samples_assumption(self.coupling)
         return dropout_assumption() if self.random else None
 
     @property
@@ -422,8 +523,9 @@ class FlatModel:
             return torch.zeros(self.size)
         module = copy.deepcopy(self._module)
         reset_parameters(module, rng.torch("init"))
-        parts = [p.detach().reshape(-1).float() for p in module.parameters()]
-        return torch.cat(parts)
+        statistics = self.statistics.entries(dict(module.named_buffers()))
+        parts = [*module.parameters(), *statistics.values()]
+        return torch.cat([part.detach().reshape(-1).float() for part in parts])
 
     def modules(self) -> Iterator[tuple[str, nn.Module]]:
         """Yield the submodules with their names, as ``named_modules`` does."""
@@ -436,9 +538,11 @@ class FlatModel:
             params: Shape ``(..., P)``.
 
         Returns:
-            Name to a view of shape ``(..., *shape)``, in the order of ``segments``.
+            Name to a view of shape ``(..., *shape)``, in the order of ``segments``,
+            followed by the running statistics.
         """
-        return {name: segment.view(params) for name, segment in self.segments.items()}
+        segments = self.segments | dict(self.statistics.segments)
+        return {name: segment.view(params) for name, segment in segments.items()}
 
     def predict(self, params: Tensor, inputs: Tensor) -> Tensor:
         """Return the model's outputs for one parameter vector.
@@ -474,6 +578,21 @@ class FlatModel:
         inputs, labels = _inputs_and_labels(batch)
         features = as_float_inputs(inputs.to(like.device), like.dtype)
         return self.named_losses(named, features, labels.to(like.device))
+
+    def named_batch_loss(self, named: Mapping[str, Tensor], batch: Batch) -> Tensor:
+        """Return the data term of a batch as training computes it, shape ``()``.
+
+        Inside ``dropout_enabled`` this is a pass in training mode, which updates the
+        running statistics in ``named``.
+        """
+        like = next(iter(named.values()))
+        inputs, labels = _inputs_and_labels(batch)
+        if len(inputs) < self.least_batch and dropout_generator() is not None:
+            return 0 * like.sum()
+        outputs = self._outputs(
+            named, as_float_inputs(inputs.to(like.device), like.dtype)
+        )
+        return self.module_batch_loss(outputs, labels.to(like.device))
 
     def features(self, params: Tensor, inputs: Tensor) -> Tensor:
         """Return the input of the feature layer, one vector per sample.
@@ -618,7 +737,8 @@ class FlatModel:
         """Return the objective: weighted mean of the data term plus the l2 term.
 
         ``sum_r w_r loss_r / sum_r w_r + (lambda/2) ||params||^2``; the data term is 0
-        where the weights sum to 0.
+        where the weights sum to 0. Without weights, a custom loss reduces the batch in
+        its own way.
 
         Args:
             params: Shape ``(P,)``.
@@ -628,11 +748,15 @@ class FlatModel:
         Returns:
             Shape ``()``.
         """
-        losses = self.sample_losses(params, batch)
-        w = torch.ones_like(losses) if weights is None else weights.to(losses)
-        total = w.sum()
-        mean = (w * losses).sum() / torch.where(total > 0, total, 1.0)
-        return mean + self.l2 / 2 * params.square().sum()
+        if weights is None and self.coupling and len(_inputs_and_labels(batch)[0]):
+            self._check_params(params)
+            mean = self.named_batch_loss(self.named(params), batch)
+        else:
+            losses = self.sample_losses(params, batch)
+            w = torch.ones_like(losses) if weights is None else weights.to(losses)
+            total = w.sum()
+            mean = (w * losses).sum() / torch.where(total > 0, total, 1.0)
+        return mean + self.l2 / 2 * params[: self.num_parameters].square().sum()
 
     def named_losses(
         self, named: Mapping[str, Tensor], features: Tensor, labels: Tensor
@@ -669,9 +793,12 @@ class FlatModel:
             kind = like.dtype if buffer.is_floating_point() else buffer.dtype
             memo[id(buffer)] = buffer.to(like.device, kind)
         module = self._copy_module(memo)
-        if self.only_float32 or self.recast or self.random:
+        if self.only_float32 or self.recast or self.uses_training_mode:
             return DtypeAdapter(
-                module, only_float32=self.only_float32, random=self.random
+                module,
+                only_float32=self.only_float32,
+                random=self.uses_training_mode,
+                statistics=bool(self.statistics),
             )
         return module
 
@@ -692,6 +819,13 @@ class FlatModel:
         return self._losses(
             self._check_and_squeeze_outputs(outputs, len(labels)), labels
         )
+
+    def module_batch_loss(self, outputs: Tensor, labels: Tensor) -> Tensor:
+        """Return the data term of a batch, shape ``()``; see ``module_losses``."""
+        outputs = self._check_and_squeeze_outputs(outputs, len(labels))
+        if self._loss is not None and self._loss.coupling:
+            return self._loss.of_batch(outputs, labels)
+        return self._losses(outputs, labels).mean()
 
     def losses_of(self, logits: Tensor, labels: Tensor) -> Tensor:
         """Return the data term of each sample from the result of ``named_logits``.
@@ -806,19 +940,18 @@ class FlatModel:
 
         Returns:
             Views of ``params`` by name, with shared parameters under each of their
-            names, and the module's buffers.
+            names; copies of the running statistics; and the module's other buffers.
         """
         self._check_params(params)
-        shared = {id(p): name for name, p in self._module.named_parameters()}
-        views = self.named(params)
-        own = {
-            name: views[shared[id(p)]]
-            for name, p in self._module.named_parameters(remove_duplicate=False)
-        }
-        return {
-            name: own.get(name, value)
-            for name, value in self._module.state_dict().items()
-        }
+        module, values = self._module, self.named(params)
+        values |= self.statistics.read(values, params.dtype)
+        held = [
+            *module.named_parameters(remove_duplicate=False),
+            *module.named_buffers(remove_duplicate=False),
+        ]
+        shared = {id(part): values[name] for name, part in held if name in values}
+        own = {name: shared[id(part)] for name, part in held if id(part) in shared}
+        return {name: own.get(name, part) for name, part in module.state_dict().items()}
 
     def from_state_dict(self, state: Mapping[str, Tensor]) -> Tensor:
         """Return the flat vector of a module's ``state_dict``.
@@ -842,13 +975,17 @@ class FlatModel:
                 f"{validate.safe_repr(missing)} and unknown "
                 f"{validate.safe_repr(unknown)}; take the state of the same module"
             )
-        for name, segment in self.segments.items():
+        for name, segment in (self.segments | dict(self.statistics.segments)).items():
             if tuple(state[name].shape) != segment.shape:
                 raise InvalidArgumentError(
                     f"state: {name} must have the shape {segment.shape}, got "
                     f"{tuple(state[name].shape)}; take the state of the same module"
                 )
-        flat = torch.cat([state[name].detach().reshape(-1) for name in self.segments])
+        parts = [
+            *map(state.get, self.segments),
+            *self.statistics.entries(state).values(),
+        ]
+        flat = torch.cat([cast(Tensor, part).detach().reshape(-1) for part in parts])
         for name, value in self.state_dict(flat).items():
             if not torch.equal(value, state[name].to(value)):
                 raise InvalidArgumentError(
@@ -866,25 +1003,29 @@ class FlatModel:
             else buffer.to(features.device)
             for name, buffer in self._buffers.items()
         }
-        own = {**named, **buffers}
-        if not self.random:
-            return self._check_and_squeeze_outputs(
-                self._call_module(own, features), len(features)
-            )
-        with training_mode_if_dropout(self._module, features.device):
-            return self._check_and_squeeze_outputs(
-                self._call_module(own, features), len(features)
-            )
+        statistics = self.statistics.read(
+            named, torch.float32 if self.only_float32 else features.dtype
+        )
+        own = {**named, **buffers, **statistics}
+        if not self.uses_training_mode or dropout_generator() is None:
+            outputs = self._call_module(own, features)
+        else:
+            with training_mode_if_dropout(
+                self._module, features.device, statistics=bool(statistics)
+            ):
+                outputs = self._call_module(own, features)
+            self.statistics.write(own, named)
+        return self._check_and_squeeze_outputs(outputs, len(features))
 
     def _call_module(self, own: Mapping[str, Tensor], features: Tensor) -> Tensor:
         """Run the module on parameters and buffers; outputs have the input dtype."""
         if features.dtype != torch.float64:
             answer = functional_call(self._module, dict(own), features)
-            return self._cast_outputs(extract_logits(answer), features)
+            return self._cast_outputs(answer, features)
         if not self.only_float32:
             try:
                 answer = functional_call(self._module, dict(own), features)
-                return self._cast_outputs(extract_logits(answer), features)
+                return self._cast_outputs(answer, features)
             except RuntimeError as error:
                 if not is_dtype_error(error):
                     raise
@@ -892,15 +1033,16 @@ class FlatModel:
         self.only_float32 = True
         return found
 
-    def _cast_outputs(self, outputs: Tensor, like: Tensor) -> Tensor:
-        """Cast outputs to the input dtype, and record whether that was needed."""
+    def _cast_outputs(self, answer: Any, like: Tensor) -> Tensor:
+        """Cast the logits to the input dtype, and record whether that was needed."""
+        outputs = extract_logits(answer, self._module)
         found = cast_like(outputs, like)
         self.recast = self.recast or found is not outputs
         return found
 
     def _check_and_squeeze_outputs(self, answer: Any, rows: int) -> Tensor:
         """Check the outputs' shape; drop the last dimension of single outputs."""
-        outputs = extract_logits(answer)
+        outputs = extract_logits(answer, self._module)
         if rows == 1 and outputs.shape[:1] != (1,):
             outputs = outputs[None]  # ``squeeze()`` removed the batch dimension
         if self.label_columns and outputs.shape[1:] != (self.label_columns,):

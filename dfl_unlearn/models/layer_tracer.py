@@ -77,6 +77,8 @@ def _trace_and_validate(model: FlatModel, shape: tuple[int, ...]) -> LayerProgra
         raise UnsupportedOperation(f"the class {type(model).__name__}")
     if model.loss_name == "custom":
         raise UnsupportedOperation("a custom loss")
+    if model.statistics:
+        raise UnsupportedOperation("batch normalization")
     module = _float32_module(model)
     for part in module.modules():
         if has_forward_hooks(part) or part._backward_hooks or part._backward_pre_hooks:

@@ -179,6 +179,12 @@ def _flat_model_with_convex_loss(
             "model: must have one label per sample to be linearized, got "
             f"{model.label_columns}; train the model head on data.with_features(...)"
         )
+    if model.statistics:
+        raise UnsupportedModelError(
+            "model: must process every sample independently to be linearized, got "
+            "batch normalization; use FlatModel.from_module(module, loss, "
+            "batch_norm='freeze') if its statistics are pretrained, else 'replace'"
+        )
     if model.loss_name == "custom":
         raise UnsupportedModelError(
             "loss: must be cross-entropy, binary-logistic or squared-error, got a "

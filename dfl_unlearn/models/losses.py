@@ -1,6 +1,6 @@
-"""Built-in and custom losses, evaluated per sample.
+"""Built-in and custom losses, evaluated per sample and per batch.
 
-Common PyTorch code works unchanged: loss modules with a mean reduction, float32
+Common PyTorch code works unchanged: losses with any reduction, float32
 constants such as class weights, and losses that need float labels.
 """
 
@@ -16,7 +16,11 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    InvalidTypeError,
+    UnsupportedModelError,
+)
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 Loss = Callable[[Tensor, Tensor], Tensor]
@@ -80,18 +84,30 @@ class LossOverLabels:
 
 
 class CustomLoss:
-    """Wrapper of a custom loss that handles mismatched dtypes.
+    """A custom loss, of single samples and of a batch, for any floating-point type.
 
-    ``signed`` says whether it expects -1 and 1 for the classes 0 and 1.
+    Attributes:
+        signed: Whether it expects -1 and 1 for the classes 0 and 1.
+        coupling: Why training calls ``of_batch``; "" if that is the mean over the
+            samples. ``models.modules.loss_probe`` decides.
+        one_at_a_time: Whether a sample's loss is that of a batch of this sample alone,
+            since the loss has no unreduced form.
+        needs_pairs: Whether it only compares samples, so that one alone has no loss.
     """
 
     signed = False
+    coupling = ""
+    one_at_a_time = False
+    needs_pairs = False
+    _reduced: "CustomLoss | None" = None
 
-    def __init__(self, loss: Loss) -> None:
-        """Store the loss; a torch loss is copied with its reduction disabled."""
-        self._loss = _without_reduction(loss)
+    def __init__(self, loss: Loss, *, as_given: bool = False) -> None:
+        """Store the loss; a torch loss is also copied with its reduction disabled."""
+        self._loss = _adapted(loss, reduce=as_given)
         self._moved: dict[tuple[torch.dtype, torch.device], Loss] = {}
         self._way: dict[torch.dtype, int] = {}
+        if not as_given and self._loss is not loss:
+            self._reduced = CustomLoss(loss, as_given=True)
 
     @property
     def holders(self) -> object:
@@ -101,31 +117,85 @@ class CustomLoss:
             return {"args": loss.args, **loss.keywords}
         return loss
 
-    def __call__(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the per-sample losses ``(B,)`` in the outputs' dtype."""
-        losses = self._call_with_dtype_fallbacks(
+    @property
+    def of_numbers(self) -> bool:
+        """Whether it is a torch loss that compares each output with its own target."""
+        return isinstance(self._loss, _FloatTargetLoss)
+
+    @property
+    def sums(self) -> bool:
+        """Whether it is a torch loss with ``reduction="sum"``."""
+        loss = self._reduced and self._reduced._loss
+        return getattr(getattr(loss, "loss", loss), "reduction", None) == "sum"
+
+    def unreduced(self) -> "CustomLoss":
+        """Return a copy whose batch loss is the mean of the unreduced losses."""
+        loss = copy.copy(self)
+        loss._reduced, loss.coupling = None, ""
+        return loss
+
+    def raw(self, outputs: Tensor, labels: Tensor, *, reduce: bool = False) -> Tensor:
+        """Return what the loss returns, with its own reduction only if ``reduce``."""
+        loss = self._reduced if reduce and self._reduced else self
+        values = loss._call_with_dtype_fallbacks(
             outputs, 2 * labels - 1 if self.signed else labels
         )
-        rows = tuple(labels.shape[:1])
-        shape = tuple(losses.shape) if isinstance(losses, Tensor) else "no tensor"
-        if shape == (*rows, 1):
-            return losses[:, 0].to(outputs.dtype)
-        if labels.ndim == 2 and shape == labels.shape:  # one loss per label
-            return losses.mean(1).to(outputs.dtype)
-        if shape != rows:
-            remedy = "leave out the mean or sum over the batch (reduction='none')"
-            if len(shape) > 1:
-                remedy = (
-                    "give outputs and labels the same shape, e.g. with "
-                    "outputs.squeeze(-1), and take the mean over all dimensions but "
-                    "the batch"
-                )
+        if not isinstance(values, Tensor):
             raise InvalidArgumentError(
-                f"loss: must return one value per sample, shape {rows}, got {shape} of "
-                f"outputs {tuple(outputs.shape)} and labels {tuple(labels.shape)}; "
-                f"{remedy}"
+                f"loss: must return a tensor, got {type(values).__name__}; return the "
+                "loss itself, without .item()"
             )
-        return losses.to(outputs.dtype)
+        return values.to(outputs.dtype)
+
+    def of_batch(self, outputs: Tensor, labels: Tensor) -> Tensor:
+        """Return the loss of a batch as a PyTorch loop computes it, shape ``()``."""
+        return self.raw(outputs, labels, reduce=True).mean()
+
+    def __call__(self, outputs: Tensor, labels: Tensor) -> Tensor:
+        """Return the per-sample losses ``(B,)`` in the outputs' dtype."""
+        self.check_single_samples()
+        if self.one_at_a_time:
+            return self.of_single_samples(outputs, labels)
+        losses = self.raw(outputs, labels)
+        rows, shape = tuple(labels.shape[:1]), tuple(losses.shape)
+        if not shape:
+            return self.of_single_samples(outputs, labels)
+        if shape == (*rows, 1):
+            return losses[:, 0]
+        if labels.ndim > 1 and shape == labels.shape:  # one loss per label
+            return losses.flatten(1).mean(1)
+        if shape != rows:
+            raise InvalidArgumentError(
+                f"loss: must return one value, or one per sample, shape {rows}, got "
+                f"{shape} of outputs {tuple(outputs.shape)} and labels "
+                f"{tuple(labels.shape)}; give outputs and labels the same shape, e.g. "
+                "with outputs.squeeze(-1), and take the mean over all dimensions but "
+                "the batch"
+            )
+        return losses
+
+    def check_single_samples(self) -> None:
+        """Reject a loss that gives a sample alone no gradient."""
+        if self.needs_pairs:
+            raise UnsupportedModelError(
+                "loss: must be defined for a single sample where per-sample losses or "
+                "gradients are needed, got one that only compares the samples of a "
+                "batch; train without clipping, and use retrain, fine-tune or rr-du"
+            )
+
+    def of_single_samples(self, outputs: Tensor, labels: Tensor) -> Tensor:
+        """Return the losses ``(B,)`` of batches that hold one sample each."""
+
+        def alone(output: Tensor, label: Tensor) -> Tensor:
+            return self.of_batch(output[None], label[None])
+
+        if not len(labels):
+            return outputs.new_zeros(0)
+        try:
+            losses: Tensor = torch.func.vmap(alone)(outputs, labels)
+        except (RuntimeError, TypeError, ValueError):  # the loop repeats a real error
+            return torch.stack(list(map(alone, outputs, labels)))
+        return losses
 
     def _call_with_dtype_fallbacks(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the loss, called with the first combination of dtypes that works.
@@ -202,17 +272,16 @@ def _builtin_loss_name(loss: Loss) -> KnownLoss | None:
     return "cross-entropy" if plain else None
 
 
-def _without_reduction(loss: Loss) -> Loss:
-    """Return a torch loss without its batch reduction; others unchanged."""
+def _adapted(loss: Loss, *, reduce: bool) -> Loss:
+    """Return a copy of a torch loss, with its reduction if ``reduce``; others as is."""
     if isinstance(loss, nn.Module) and hasattr(loss, "reduction"):
-        found = copy.deepcopy(
-            loss
-        ).eval()  # third-party losses follow torch's reduction names
-        found.reduction = cast(Any, "none")
-        return _FloatTargetLoss(found) if isinstance(found, _OF_NUMBERS) else found
+        own = copy.deepcopy(loss).eval()
+        if not reduce:  # third-party losses follow torch's reduction names
+            own.reduction = cast(Any, "none")
+        return _FloatTargetLoss(own) if isinstance(own, _OF_NUMBERS) else own
     name = getattr(loss, "__name__", "")
     if getattr(F, name, None) is loss and "reduction" in signature(loss).parameters:
-        return partial(cast(Any, loss), reduction="none")
+        return loss if reduce else partial(cast(Any, loss), reduction="none")
     return loss
 
 
@@ -225,7 +294,7 @@ class _FloatTargetLoss(nn.Module):
         self.loss = loss
 
     def forward(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the unreduced loss."""
+        """Return the loss."""
         targets = labels.to(outputs)
         if isinstance(self.loss, nn.SoftMarginLoss):
             targets = 2 * targets - 1  # it expects the labels -1 and 1

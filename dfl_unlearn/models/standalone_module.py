@@ -6,6 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.embeddings import restore_sparse_gradients
 
 
 def standalone_module(model: FlatModel, params: Tensor) -> nn.Module:
@@ -18,4 +19,7 @@ def standalone_module(model: FlatModel, params: Tensor) -> nn.Module:
     with torch.no_grad():
         for name, weight in module.named_parameters():
             weight.copy_(values[name])
+        for name, value in model.statistics.read(values, dtype).items():
+            module.get_buffer(name).copy_(value)
+    restore_sparse_gradients(module)
     return module.eval()

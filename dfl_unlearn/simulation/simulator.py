@@ -23,6 +23,7 @@ from dfl_unlearn.engine.failures.faults_per_shard import check_topology_compatib
 from dfl_unlearn.engine.failures.push_sum_mass import warn_if_push_sum_mass_is_small
 from dfl_unlearn.engine.input_reconciliation import (
     bind_topology_schedule,
+    check_batches,
     check_topology_schedule,
     float_labels_to_classes,
     match_peer_names,
@@ -345,6 +346,7 @@ def plan_training(
     unaveraged_layer_slices(model, config)
     model.check_data(data.store.inputs, data.num_classes)
     check_augmentation(data, config.local)
+    check_batches(data, model, config)
     if config.kernel != "auto" or config.precision != "full":
         _ = plan.kernel_config  # raises if the requested kernel cannot run here
     plan.check_memory(stored=stored)

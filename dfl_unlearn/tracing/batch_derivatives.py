@@ -13,6 +13,7 @@ product; other models differentiate :math:`g \cdot v` once more, batched by ``vm
 """
 
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import torch
@@ -25,6 +26,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.kernels.augmentation import Augmentation
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel, LinearLayer
+from dfl_unlearn.models.loop_fallback import batched_or_looped
 from dfl_unlearn.models.modules.jacobian_products import without_fused_attention
 
 
@@ -48,6 +50,13 @@ class BatchLoss:
 
     def __init__(self, model: FlatModel, store: TensorBatch) -> None:
         """Prepare the derivatives."""
+        if model.coupling:
+            raise UnsupportedModelError(
+                "model: must treat the samples of a batch independently when training "
+                f"is differentiated, got {model.coupling}; measure influence by "
+                "retraining, or use batch_norm='replace' and a loss with "
+                "reduction='none'"
+            )
         if model.random:
             raise UnsupportedModelError(
                 "model: must have no dropout when training is differentiated, got a "
@@ -88,11 +97,15 @@ class BatchLoss:
             return self._closed_form_derivatives(
                 self._layer, params, direction, x, y, w, c
             )
+        arguments = params, direction, x, y, w, c
+
+        def looped() -> dict[str, Tensor]:
+            each = list(map(self._autograd_derivatives, *arguments))
+            return {key: torch.stack([one[key] for one in each]) for key in each[0]}
+
+        batched = partial(vmap(self._autograd_derivatives), *arguments)
         with without_fused_attention():
-            found = vmap(self._autograd_derivatives, randomness="error")(
-                params, direction, x, y, w, c
-            )
-        return BatchDerivatives(**found)
+            return BatchDerivatives(**batched_or_looped(self._model, batched, looped))
 
     def _autograd_derivatives(
         self, row: Tensor, v: Tensor, x: Tensor, y: Tensor, w: Tensor, c: Tensor

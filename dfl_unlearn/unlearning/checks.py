@@ -22,6 +22,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.compatibility import (
+    check_statistics_supported,
     check_trained_with_dp,
     check_training_supported,
 )
@@ -49,6 +50,7 @@ def check_before_training(
     check_request_kind(request, protocol)
     topology_after_request(topology, config, request)
     check_training_supported(config, protocol, name)
+    check_statistics_supported(model, protocol, name)
     check_network = getattr(protocol, "check_network", None)
     if check_network is not None:
         check_network(topology, request)
@@ -64,6 +66,7 @@ def check_attempt(
     check_request_kind(request, protocol)
     run.network_after(request)
     check_training_supported(run.config, protocol, name)
+    check_statistics_supported(run.model, protocol, name)
     check_trained_with_dp(run.config, protocol, name)
     kept = run.record.plan.parts if run.record is not None else frozenset()
     needs: frozenset[str] = getattr(protocol, "needs", frozenset())

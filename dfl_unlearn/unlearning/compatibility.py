@@ -1,7 +1,12 @@
 """Compatibility of protocols with training configurations, for errors and listings."""
 
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
+from dfl_unlearn.errors import (
+    SensitivityUnprovenError,
+    UnsupportedModelError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
@@ -12,6 +17,28 @@ _ONE_MODEL = frozenset(
     {"at-peer", "newton-fisher", "rr-du", "projected-ascent", "certified-removal"}
     | {"fast-retrain", "one-shot-newton", "fed-osd", "fed-quit", "negated-update"}
 )
+_SECOND_ORDER = "inverts the curvature of a sum over independent samples"
+_STORED_STEPS = "takes stored updates for sums of gradients, and adds noise to them"
+_WITHOUT_STATISTICS = {
+    "newton-fisher": _SECOND_ORDER,
+    "one-shot-newton": _SECOND_ORDER,
+    "fed-recovery": _STORED_STEPS,
+    "pdudt": _STORED_STEPS,
+}
+
+
+def check_statistics_supported(
+    model: FlatModel, protocol: UnlearningProtocol, name: str
+) -> None:
+    """Reject a protocol that cannot correct running statistics."""
+    if model.statistics and (
+        why := _WITHOUT_STATISTICS.get(unlearners.name_of(protocol))
+    ):
+        raise UnsupportedModelError(
+            f"model: must have no running statistics for {name}, which {why}, got "
+            "batch normalization; use rr-du, fine-tune or retrain, or train with "
+            "FlatModel.from_module(module, loss, batch_norm='replace')"
+        )
 
 
 def incompatibility_reasons(config: SimulationConfig) -> dict[str, str]:

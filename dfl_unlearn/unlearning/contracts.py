@@ -27,6 +27,7 @@ from dfl_unlearn.data.request_description import describe_records, describe_requ
 from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
+from dfl_unlearn.engine.preprocessed_module import with_preprocessing
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
 from dfl_unlearn.engine.run_events import RunEvent
 from dfl_unlearn.engine.state import PeerState
@@ -237,7 +238,7 @@ class Outcome:
         shown = "no certificate" if claim is None else claim._repr_html_()
         return f"<h4>{title}</h4><table>{cells}</table>{shown}"
 
-    def module(self, peer: int | str) -> nn.Module:
+    def module(self, peer: int | str, *, preprocess: bool | None = None) -> nn.Module:
         """Return a copy of a peer's new model; see ``TrainedRun.module``.
 
         Raises:
@@ -249,7 +250,8 @@ class Outcome:
                 "influenced by a forget set; choose another"
             )
         params = personalized_params(self.state.params, self.personal)
-        return standalone_module(self.run.model, params[index])
+        module = standalone_module(self.run.model, params[index])
+        return with_preprocessing(module, self.run.data, preprocess)
 
     def as_run(self) -> TrainedRun:
         """Return a run that continues from the new state, without the forget set.

@@ -503,15 +503,15 @@ def test_wrong_shapes_and_losses_are_explained():
         UnsupportedModelError, match=r"\(B, 1\) or \(B,\).*got \(4, 2\)"
     ):
         two.predict(params, x)
-    mean = FlatModel.from_module(nn.Linear(3, 2), lambda z, y: F.cross_entropy(z, y))
-    with pytest.raises(InvalidArgumentError, match=r"\(4,\), got \(\).*reduction"):
-        mean.loss(params, (x, classes(4, 2)))
+    matrix = FlatModel.from_module(nn.Linear(3, 2), lambda z, y: z[:, :1] - y)
+    with pytest.raises(InvalidArgumentError, match=r"\(4,\), got \(4, 4\).*squeeze"):
+        matrix.loss(params, (x, classes(4, 2)))
     with pytest.raises(InvalidArgumentError, match=r"loss: must be one of .*'hinge'"):
         FlatModel.from_module(nn.Linear(3, 2), "hinge")
     with pytest.raises(InvalidArgumentError, match=r"l2: .*got -1"):
         FlatModel.from_module(nn.Linear(3, 2), "cross-entropy", l2=-1)
-    with pytest.raises(InvalidArgumentError, match=r"batch_norm: .*got 'train'"):
-        FlatModel.from_module(nn.Linear(3, 2), "cross-entropy", batch_norm="train")
+    with pytest.raises(InvalidArgumentError, match=r"batch_norm: .*got 'fold'"):
+        FlatModel.from_module(nn.Linear(3, 2), "cross-entropy", batch_norm="fold")
 
 
 def test_rows_of_another_shape_are_refused_before_training():

@@ -242,11 +242,14 @@ class Centred(nn.Module):
             r"loss: its values must be the same for a sample alone.*squeeze",
         ),
         (
-            FlatModel.from_module(
-                dense(4, 1), lambda z, y: F.mse_loss(z[:, 0], 1.0 * y)
-            ),
+            FlatModel.from_module(dense(4, 1), lambda z, y: ((z - y) ** 2).mean()),
             "two",
-            r"loss: must return one value per sample.*reduction='none'",
+            r"loss: its values must be the same for a sample alone.*squeeze",
+        ),
+        (
+            FlatModel.from_module(dense(4, 1), lambda z, y: (z[:, 0] - y).sum().item()),
+            "two",
+            r"loss: must return a tensor, got float",
         ),
         (
             FlatModel.from_module(dense(4, 1), nn.BCELoss()),

@@ -1,5 +1,7 @@
 """Classifiers of other libraries, and modules with several inputs."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
@@ -87,7 +89,30 @@ def test_logits_are_found_in_tuples_and_mappings(how):
 
 def test_an_answer_without_logits_is_refused():
     with pytest.raises(UnsupportedModelError, match="return the logits from forward"):
-        as_model(Wrapped(lambda z: {"a": z, "b": z}), images())
+        as_model(Wrapped(lambda z: {"a": "text"}), images())
+
+
+@pytest.mark.parametrize(
+    ("how", "logits"),
+    [
+        (lambda z: (2 * z, z), 1),
+        (lambda z: (z, (2 * z, 3 * z)), 0),
+        (lambda z: [2 * z, 3 * z, z], -1),
+        (lambda z: {"a": 2 * z, "b": z}, "b"),
+        (lambda z: SimpleNamespace(hidden=2 * z, scores=z), "scores"),
+    ],
+)
+def test_ambiguous_logits_are_selected_and_never_guessed(how, logits):
+    data = images()
+    with pytest.raises(UnsupportedModelError, match=r"from_module\(.*logits=\.\.\."):
+        as_model(Wrapped(how), data)
+    model = FlatModel.from_module(Wrapped(how), "cross-entropy", logits=logits)
+    plain = FlatModel.from_module(Wrapped(lambda z: z), "cross-entropy")
+    x = data.test.inputs
+    assert torch.equal(model.predict(plain.start, x), plain.predict(plain.start, x))
+    assert type(trained(model, data).module(0)(x.float())) is type(how(x))
+    with pytest.raises(InvalidArgumentError, match=r"logits: must select .* got 7"):
+        as_model(FlatModel.from_module(Wrapped(how), "cross-entropy", logits=7), data)
 
 
 def normalized():
@@ -105,7 +130,7 @@ def normalized():
 def test_batch_normalization_is_replaced_on_request():
     module, data = normalized(), images()
     with pytest.raises(UnsupportedModelError, match="batch_norm='replace'"):
-        as_model(module, data)
+        FlatModel.from_module(module, "cross-entropy", batch_norm="refuse")
     model = FlatModel.from_module(module, "cross-entropy", batch_norm="replace")
     assert model.replaced == ("1", "5")
     assert isinstance(module[1], nn.BatchNorm2d)

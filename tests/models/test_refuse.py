@@ -24,7 +24,7 @@ class Complex(nn.Module):
         ),
         (nn.BatchNorm2d(2), r"batch_norm='freeze'"),
         (nn.SyncBatchNorm(2), r"SyncBatchNorm"),
-        (nn.BatchNorm1d(2, track_running_stats=False), r"no statistics to freeze"),
+        (nn.BatchNorm1d(2, track_running_stats=False), r"track_running_stats=True"),
         (nn.InstanceNorm1d(2, track_running_stats=True), r"track_running_stats=False"),
         (
             nn.FractionalMaxPool2d(2, output_size=1),
@@ -40,8 +40,9 @@ class Complex(nn.Module):
 )
 @pytest.mark.filterwarnings("ignore:Lazy modules are a new feature")
 def test_a_layer_that_does_not_fit_is_named(layer, message):
+    module = nn.Sequential(nn.Linear(2, 2), layer)
     with pytest.raises(UnsupportedModelError, match=message) as caught:
-        FlatModel.from_module(nn.Sequential(nn.Linear(2, 2), layer), "cross-entropy")
+        FlatModel.from_module(module, "cross-entropy", batch_norm="refuse")
     assert caught.value.exit_code == 2
 
 

@@ -21,7 +21,7 @@ from dfl_unlearn import (
     zoo,
 )
 from dfl_unlearn.data.datasets import Dataset
-from dfl_unlearn.errors import DataError, DflUnlearnError
+from dfl_unlearn.errors import DataError, DflUnlearnError, InvalidArgumentError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.models.as_model import as_model
@@ -64,7 +64,9 @@ def test_zeros_and_ones_are_labels_and_other_floats_are_targets(y, options, clas
 
 def test_labels_that_do_not_fit_are_refused():
     with pytest.raises(DataError, match=r"0 or 1, got 2; .* num_classes=0"):
-        split(2 * LABELS)
+        PeerData.from_tensors([(X, 2 * LABELS)], test=(X, LABELS), num_classes=2)
+    with pytest.raises(InvalidArgumentError, match=r"your own .* num_classes=0"):
+        simulate("ring", split(2 * LABELS), "logistic", rounds=1)
     with pytest.raises(DataError, match="test, sample 0: must have 3 labels"):
         PeerData.from_tensors([(X, LABELS)], test=(X, LABELS[:, :2]))
     with pytest.raises(DataError, match=r"sample 0: label must be a finite number"):

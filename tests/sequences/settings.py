@@ -3,10 +3,13 @@
 from dataclasses import dataclass, field
 
 import numpy as np
+import torch
+from torch import nn
 
 from dfl_unlearn import (
     DpGossip,
     DSgd,
+    FlatModel,
     ForgetRequest,
     LeastSquares,
     LocalSteps,
@@ -53,6 +56,11 @@ SETTINGS = {
     "private, contracting": Setting(
         {"trainer": DpGossip(noise_multiplier=20.0, rate=1, clip_norm=3)}
     ),
+    # Forgetting leaves batches of one sample, which batch normalization cannot take.
+    "batch normalization": Setting(
+        {"local": LocalSteps(batch_size=3, momentum=0.5)}, model="batch normalization"
+    ),
+    "class weights": Setting({"local": FULL}, model="class weights"),
 }
 
 
@@ -71,17 +79,28 @@ def dataset(parts):
     )
 
 
+def model_of(name):
+    if name in zoo:
+        sizes = {"hidden": (3,)} if name == "mlp" else {"l2": 0.1}
+        return zoo.build(name, input_shape=(WIDTH,), num_classes=CLASSES, **sizes)
+    layers, loss = [nn.Linear(WIDTH, CLASSES)], "cross-entropy"
+    if name == "class weights":
+        loss = nn.CrossEntropyLoss(torch.tensor([0.2, 1.0, 3.0]))
+    else:
+        layers = [nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Tanh(), *layers]
+    module = nn.Sequential(*layers)
+    return FlatModel.from_module(module, loss, l2=0.1, start="fresh", saw="no_data")
+
+
 def trained(name, changed=()):
     """Train in a world whose samples at the positions ``changed`` are others."""
     setting = SETTINGS[name]
-    sizes = {"hidden": (3,)} if setting.model == "mlp" else {"l2": 0.1}
-    model = zoo.build(setting.model, input_shape=(WIDTH,), num_classes=CLASSES, **sizes)
     record = {} if setting.model == "ridge-head" else {"record": RECORD}
     defaults = {"rounds": 4, "dtype": "float64", "evaluate_every": 0, **record}
     return simulate(
         "ring" if setting.peers > 1 else "single",
         dataset(samples(setting.peers, changed)),
-        model,
+        model_of(setting.model),
         SimulationConfig(**defaults | setting.config),
     )
 

@@ -111,7 +111,9 @@ class TurnExecutor(LocalWork):
         self._batches.turns = chunk.turns
         if chunk.ages.size:
             masks = (
-                self.dropout_generators(t, chunk.peers) if self.model.random else None
+                self.dropout_generators(t, chunk.peers)
+                if self.model.uses_training_mode
+                else None
             )
             with per_peer_dropout(masks) if masks else nullcontext():
                 return self._age_scaled_steps(t, chunk, params)
@@ -128,7 +130,7 @@ class TurnExecutor(LocalWork):
         losses, norms = [], np.zeros(len(scale))
         for step, batch in enumerate(self.batches(chunk)):
             k = len(batch.index)
-            rows = params.numpy()[:k]
+            rows = params.numpy()[:k, : self.model.num_parameters]
             decayed = rows * (1 - rate * local.weight_decay)
             loss, norm = self._kernel.step(
                 params[:k], batch, np.full(k, rate), scale[:k], None

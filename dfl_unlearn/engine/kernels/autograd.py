@@ -1,11 +1,13 @@
 """Gradients of arbitrary models by automatic differentiation."""
 
 from contextlib import nullcontext
+from functools import cached_property, partial
+from typing import cast
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
+from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
 from dfl_unlearn._core.arrays import as_float_inputs
@@ -18,8 +20,8 @@ from dfl_unlearn.engine.kernels.interface import (
     StepRule,
     StoreKernel,
 )
-from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.loop_fallback import batched_or_looped, per_sample_gradients
 from dfl_unlearn.models.modules.float64_support import DtypeAdapter
 from dfl_unlearn.models.modules.output_to_logits import extract_logits
 from dfl_unlearn.models.modules.vmap_dropout import (
@@ -43,7 +45,7 @@ class ModuleGradient:
 
     The module's parameters remain views of a peer's row until the next peer is
     processed. Swapping them on every call, as ``functional_call`` does, costs a fifth
-    of a small model's step.
+    of a small model's step. Running statistics are updated in the row.
     """
 
     def __init__(
@@ -55,26 +57,44 @@ class ModuleGradient:
         self._module = model.standalone(like)
         self._parameters = list(self._module.parameters())
         self._row: Tensor | None = None
+        inner = self._module.module if model.statistics else self._module
+        self._statistics = {
+            name: cast(nn.Module, inner).get_buffer(name)
+            for name in model.statistics.segments
+        }
 
     def __call__(
         self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
     ) -> Tensor:
         """Write the gradient and return the loss; see ``PeerGradient``."""
+        model = self._model
+        if model.coupling:  # padding and forgotten samples must not be in the batch
+            used = weights > 0
+            x, y = x[used], y[used]
+            if len(x) < model.least_batch:
+                return out.zero_()[0].clone()
         if row is not self._row:
-            parts = self._model.named(row).values()
-            for parameter, part in zip(self._parameters, parts, strict=True):
-                parameter.data = part
-            self._row = row
+            self._row, self._named = row, model.named(row)
+            for parameter, name in zip(self._parameters, model.segments, strict=True):
+                parameter.data = self._named[name]
+        dtype = torch.float32 if model.only_float32 else row.dtype
+        for name, value in model.statistics.read(self._named, dtype).items():
+            self._statistics[name].data = value
         if self._reduced is None:
             outputs = self._outputs(x)
         else:
             with self._reduced.enabled():
                 outputs = self._outputs(x)
-            outputs = extract_logits(outputs).to(row.dtype)
+            outputs = extract_logits(outputs, self._module).to(row.dtype)
+        model.statistics.write(self._statistics, self._named)
         # Passing the weights to grad would import SymPy, which takes half a second.
-        loss = self._model.module_losses(outputs, y) @ weights
-        found = torch.autograd.grad(loss, self._parameters, materialize_grads=True)
-        torch.cat([part.detach().reshape(-1) for part in found], out=out)
+        if model.coupling:
+            loss = model.module_batch_loss(outputs, y) * weights.sum()
+        else:
+            loss = model.module_losses(outputs, y) @ weights
+        parts = torch.autograd.grad(loss, self._parameters, materialize_grads=True)
+        parts += (out.new_zeros(len(model.statistics)),)
+        torch.cat([part.detach().reshape(-1) for part in parts], out=out)
         return loss.detach()
 
     def _outputs(self, x: Tensor) -> Tensor:
@@ -86,21 +106,14 @@ class ClippedGradient:
     """The sum of one peer's per-sample gradients, each clipped to a norm."""
 
     def __init__(self, model: FlatModel, clip_norm: float) -> None:
-        """Build the per-sample gradient function."""
-        self._clip_norm = clip_norm
-
-        def loss(row: Tensor, x: Tensor, label: Tensor) -> Tensor:
-            return model.sample_losses(row, (x[None], label[None]))[0]
-
-        self._each = vmap(
-            grad_and_value(loss), in_dims=(None, 0, 0), randomness="different"
-        )
+        """Store the model and the bound."""
+        self._model, self._clip_norm = model, clip_norm
 
     def __call__(
         self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
     ) -> Tensor:
         """Write the gradient and return the loss; see ``PeerGradient``."""
-        gradients, losses = self._each(row, x, y)
+        gradients, losses = per_sample_gradients(self._model, row, x, y)
         norms = torch.linalg.vector_norm(gradients, dim=1)
         factor = clipping_factors(norms, self._clip_norm)
         out.copy_((weights * factor) @ gradients)
@@ -183,24 +196,36 @@ class BatchedKernel(StoreKernel):
         ``params`` has shape ``(k, P)`` and ``x`` shape ``(k, B, ...)``; ``y`` and the
         sample ``weights`` have shape ``(k, B)``.
         """
-        try:
-            if self._rule.clip_norm is not None:
-                return self._clipped_gradients(params, x, y, weights)
-            named = self._model.named(params)
-            with (
-                batched_training_mode(self._inner)
-                if self._model.random
-                else nullcontext()
-            ):
-                found, losses = self._gradients(named, x, y, weights)
-        except RuntimeError as error:
-            if not str(error).startswith("vmap"):
-                raise
-            raise UnsupportedModelError(
-                "model: must support batching its steps over peers with vmap, got "
-                f"{str(error).splitlines()[0][:200]!r}; use kernel='loop'"
-            ) from error
-        parts = [part.reshape(len(part), -1) for part in found.values()]
+        batched = partial(self.batched_gradients, params, x, y, weights)
+        if self._model.random:  # a trial step has shown that vmap works
+            return batched()
+
+        def looped() -> tuple[Tensor, Tensor]:
+            gradients = torch.empty_like(params)
+            losses = list(map(self._of_one_peer, params, x, y, weights, gradients))
+            return gradients, torch.stack(losses)
+
+        return batched_or_looped(self._model, batched, looped)
+
+    @cached_property
+    def _of_one_peer(self) -> ModuleGradient | ClippedGradient:
+        if self._rule.clip_norm is not None:
+            return ClippedGradient(self._model, self._rule.clip_norm)
+        like = torch.empty(0, dtype=self._dtype, device=self._inputs.device)
+        return ModuleGradient(self._model, like)
+
+    def batched_gradients(
+        self, params: Tensor, x: Tensor, y: Tensor, weights: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Return ``gradients`` by ``vmap``, or raise its error."""
+        if self._rule.clip_norm is not None:
+            return self._clipped_gradients(params, x, y, weights)
+        named = self._model.named(params)
+        with (
+            batched_training_mode(self._inner) if self._model.random else nullcontext()
+        ):
+            gradients, losses = self._gradients(named, x, y, weights)
+        parts = [part.reshape(len(part), -1) for part in gradients.values()]
         return torch.cat(parts, dim=1), losses
 
     def _clipped_gradients(

@@ -24,9 +24,10 @@ from torch import Tensor, nn
 from torch.func import grad_and_value, vmap
 
 from dfl_unlearn._core.opacus_import import load_opacus
-from dfl_unlearn.engine.kernels.autograd import Named, clipping_factors
+from dfl_unlearn.engine.kernels.autograd import ClippedGradient, Named, clipping_factors
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.loop_fallback import batched_or_looped
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.rng import RngTree
 
@@ -75,6 +76,16 @@ class GhostGradient:
         self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
     ) -> Tensor:
         """Write the gradient and return the loss; see ``PeerGradient``."""
+        arguments = row, x, y, weights, out
+        return batched_or_looped(
+            self._model,
+            partial(self._without_per_sample_gradients, *arguments),
+            partial(ClippedGradient(self._model, self._clip_norm), *arguments),
+        )
+
+    def _without_per_sample_gradients(
+        self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
+    ) -> Tensor:
         named = self._model.named(row)
         others = {name: named[name] for name in self._others}
         (back, each), (losses, read) = vmap(

@@ -23,13 +23,15 @@ class StepRule:
     """Hyperparameters of the update rule.
 
     ``l2`` belongs to the model's objective and ``weight_decay`` to the optimizer.
-    ``momentum`` is heavy-ball, and ``clip_norm`` clips the data term per sample.
+    ``momentum`` is heavy-ball, and ``clip_norm`` clips the data term per sample. The
+    last ``statistics`` entries of a model are running statistics, which the rule skips.
     """
 
     l2: float
     weight_decay: float
     momentum: float
     clip_norm: float | None
+    statistics: int = 0
 
 
 class Kernel(Protocol):

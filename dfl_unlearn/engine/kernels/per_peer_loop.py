@@ -91,9 +91,14 @@ class LoopedKernel(StoreKernel):
         norms = torch.zeros_like(losses)
         descent = SgdCoefficients.of(self._rule, rates, scale, params)
         gradient = torch.empty_like(params[0])
+        trained = slice(len(gradient) - self._rule.statistics)
         for i, row in enumerate(params):
             own, norm = descent.for_peer(i), norms[i]
-            moved = None if velocity is None else velocity[i]
+            moved = (
+                row[trained],
+                gradient[trained],
+                None if velocity is None else velocity[i, trained],
+            )
             for s, (rows, labels, shares) in enumerate(held):
                 if i >= len(rows):
                     break
@@ -102,7 +107,7 @@ class LoopedKernel(StoreKernel):
                     loss = self._gradient(row, x, labels[i], shares[i], gradient)
                 if s == 0:
                     losses[i] = loss
-                norm += own.move(row, gradient, moved)
+                norm += own.move(*moved)
         if device.type != "cpu":
             return losses, norms
         return losses.numpy(), norms.numpy()

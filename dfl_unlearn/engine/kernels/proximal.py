@@ -17,9 +17,9 @@ from dfl_unlearn.engine.kernels.interface import Figures, Kernel
 class ProximalKernel(Kernel):
     """Adds ``mu (x - x0)`` to every gradient, before momentum."""
 
-    def __init__(self, kernel: Kernel) -> None:
-        """Wrap the kernel that computes the rest of the gradient."""
-        self._kernel = kernel
+    def __init__(self, kernel: Kernel, statistics: int = 0) -> None:
+        """Wrap the kernel that computes the rest of the gradient; see ``StepRule``."""
+        self._kernel, self._statistics = kernel, statistics
         self._start: Tensor | None = None
 
     def anchor(self, params: Tensor, mu: Sequence[float]) -> None:
@@ -40,6 +40,7 @@ class ProximalKernel(Kernel):
             return self._kernel.step(params, batch, rates, scale, velocity)
         k = len(params)
         pull = self._mu[:k] * (params - self._start[:k])
+        pull[:, pull.shape[1] - self._statistics :] = 0
         told = self._kernel.step(params, batch, rates, scale, velocity)
         params.sub_(params.new_tensor(rates)[:, None] * pull)
         if velocity is not None:

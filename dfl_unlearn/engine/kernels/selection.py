@@ -12,18 +12,17 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import cast
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.bfloat16 import is_emulated, warn_if_emulated
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
 from dfl_unlearn.engine.device import device_of
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel
-from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.compiler import IN_C, is_library_available, load_library
 from dfl_unlearn.engine.kernels.ghost_clipping import benefits_from_ghost_clipping
 from dfl_unlearn.engine.kernels.interface import StepRule
@@ -115,6 +114,20 @@ def requested_or_default_kernel(model: FlatModel, config: SimulationConfig) -> s
                 "on frozen features give it to with_features"
             )
         name = "loop" if name == "auto" else name
+    if model.statistics and config.clip_norm is not None:
+        setting = "clip_norm" if config.private is None else "private training"
+        raise UnsupportedModelError(
+            f"model: must process every sample independently for {setting}, got batch "
+            "normalization; use FlatModel.from_module(module, loss, "
+            "batch_norm='replace'), or 'freeze' if its statistics are pretrained"
+        )
+    if model.coupling and config.clip_norm is None and name not in LOOPS:
+        if name not in ("auto", "loop"):
+            raise UnsupportedModelError(
+                f"kernel: must be auto or loop for a model with {model.coupling}, got "
+                f"{name!r}; use auto"
+            )
+        return "loop"
     unfit = _ghost_unsupported_reason(model, config)
     if name == "ghost" and unfit:
         raise InvalidArgumentError(
@@ -324,6 +337,7 @@ def _benefits_from_vmap(
     """
     if (
         type(model) is not FlatModel
+        or model.coupling
         or config.clip_norm is not None
         or min(data.n, config.block_peers) < _TOGETHER
         or hasattr(config.trainer, "react")  # event-driven: few peers step at once
@@ -331,10 +345,10 @@ def _benefits_from_vmap(
     ):
         return False
     x, y = (torch.zeros_like(a[:1]) for a in (data.store.inputs, data.store.labels))
-    dtype, ones = config.torch_dtype, np.ones(2)
+    dtype = config.torch_dtype
     rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None)
     params = torch.zeros((2, model.size), dtype=dtype)
-    batch = Batch(np.zeros((2, 2), dtype=np.int64), np.ones((2, 2)))
+    twice = torch.zeros((2, 2), dtype=torch.int64)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # others fire only once per process
@@ -346,7 +360,8 @@ def _benefits_from_vmap(
             ):
                 return False
             kernel = BatchedKernel(model, rule, inputs=x, labels=y, dtype=dtype)
-            kernel.step(params, batch, ones, ones, None)
+            inputs = as_float_inputs(x[twice], dtype)
+            kernel.batched_gradients(params, inputs, y[twice], params.new_ones(2, 2))
     except Exception as error:  # from the user's module; the loop will call it again
         _log.debug("kernel vmap: not for this model (%s)", error)
         return False

@@ -226,7 +226,7 @@ def _with_peer_dropout(work: Work) -> Work:
 
     @wraps(work)
     def working(self: "LocalWork", t: int, peers: NDArray[np.int64], *more: Any) -> Any:
-        if not self.model.random:
+        if not self.model.uses_training_mode:
             return work(self, t, peers, *more)
         with per_peer_dropout(self.dropout_generators(t, peers)):
             return work(self, t, peers, *more)
@@ -291,6 +291,7 @@ class LocalWork:
             weight_decay=config.local.weight_decay if by_kernel else 0.0,
             momentum=config.local.momentum,
             clip_norm=config.clip_norm,
+            statistics=len(model.statistics),
         )
         self._kernel = self._build_kernel(data, model, rule)
 
@@ -487,32 +488,36 @@ class LocalWork:
             )
             for i in (works.tolist() if self._optimizer is None else ())
         }
-        told, first = [], None
+        figures, first = [], None
         for batch in self._plan.iter_step_batches(peers, t * steps, steps):
             first, k = first or batch, len(batch.index)
-            gradient = torch.zeros_like(params[:k])
-            told.append(
-                self._kernel.step(
-                    params[:k].clone(), batch, moving[:k], scale[:k], gradient
-                )
+            gradient, stepped = torch.zeros_like(params[:k]), params[:k].clone()
+            figures.append(
+                self._kernel.step(stepped, batch, moving[:k], scale[:k], gradient)
             )
             some = works[works < k]
+            rows = {"params": params, "gradient": gradient, **state}
             if self._optimizer is None:
                 for i in some.tolist():
                     alone[i].step(gradient[i])
-                continue
-            rows = {"params": params, "gradient": gradient, **state}
-            if len(some) == k:
+            elif len(some) == k:
                 rows = {name: each[:k] for name, each in rows.items()}
                 self._optimizer.step(rows, rate)
-                continue
-            with editing_selected_rows(rows, some) as taken:
-                self._optimizer.step(taken, rate)
-        loss, norms = told[0]
-        for _, norm in told[1:]:
+            else:
+                with editing_selected_rows(rows, some) as taken:
+                    self._optimizer.step(taken, rate)
+            self._take_statistics(params[:k], stepped)
+        loss, norms = figures[0]
+        for _, norm in figures[1:]:
             norms[: len(norm)] += norm
         assert first is not None
         return mark_empty_batches(loss, first), norms
+
+    def _take_statistics(self, params: Tensor, stepped: Tensor) -> None:
+        """Copy the running statistics from a copy on which the kernel has stepped."""
+        if self.model.statistics:
+            first = self.model.num_parameters
+            params[:, first:] = stepped[:, first:]
 
     @_with_peer_dropout
     def dp_sgd_round(
@@ -602,7 +607,8 @@ class LocalWork:
     ) -> tuple[Tensor, Figures, Figures]:
         """Return the gradients of a chunk's objectives on their batches of round t.
 
-        A round has a single batch here. ``params``, shape ``(k, P)``, is not modified.
+        A round has a single batch here. Of ``params``, shape ``(k, P)``, only the
+        running statistics are modified.
 
         Returns:
             The gradients including l2, weight decay and ``scale``, shape ``(k, P)``;
@@ -622,5 +628,7 @@ class LocalWork:
         scale = self.scale[peers]
         moving = np.where(scale > 0, 1.0, 0.0)
         batch = self._plan.batch(peers, np.full(len(peers), t))
-        loss, norms = self._kernel.step(params.clone(), batch, moving, scale, gradient)
+        stepped = params.clone()
+        loss, norms = self._kernel.step(stepped, batch, moving, scale, gradient)
+        self._take_statistics(params, stepped)
         return gradient, mark_empty_batches(loss, batch), norms

@@ -142,7 +142,8 @@ class ChunkExecutor:
 
     def gradient(self, t: int, params: Tensor) -> tuple[Tensor, Report]:
         """Return the gradients of the objectives on the batch of round t."""
-        gradient, loss, norms = self.work.gradient(t, self.chunk, params)
+        with restoring_idle_rows((params,), self.idle):
+            gradient, loss, norms = self.work.gradient(t, self.chunk, params)
         if self.idle is not None:
             gradient[torch.from_numpy(self.idle)] = 0.0
         return gradient, Report(loss, norms)

@@ -485,18 +485,19 @@ def losses_and_norms_to_host(rounds: Sequence[Told], n: int) -> NDArray[np.float
 
 def unaveraged_layer_slices(model: FlatModel, config: SimulationConfig) -> list[slice]:
     """Return the parameter slices that are never averaged; see ``local_layers``."""
-    found = {
-        name: [s for key, s in model.segments.items() if _belongs_to_layer(key, name)]
+    named = model.segments | dict(model.statistics.segments)
+    layers = {
+        name: [s for key, s in named.items() if _belongs_to_layer(key, name)]
         for name in config.local_layers
     }
-    for name, segments in found.items():
+    for name, segments in layers.items():
         if not segments:
             raise InvalidArgumentError(
                 f"config.local_layers: must name layers or parameters, got "
                 f"{validate.safe_repr(name)}; the model has {', '.join(model.segments)}"
             )
-    parts = {(s.offset, s.offset + s.size) for each in found.values() for s in each}
-    if parts and len(parts) == len(model.segments):
+    parts = {(s.offset, s.offset + s.size) for each in layers.values() for s in each}
+    if sum(begin < model.num_parameters for begin, _ in parts) == len(model.segments):
         raise InvalidArgumentError(
             "config.local_layers: must leave a parameter to average, got all of them; "
             "name the last layer only"

@@ -23,6 +23,7 @@ from dfl_unlearn.engine.scoring.inference import (
     row_blocks,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.loop_fallback import batched_or_looped
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LinearLayer
 
 DEVICE_BYTES = 2**30  # on a GPU: a layer's inputs and outputs
@@ -60,6 +61,9 @@ class SampleScorer:
 
     def blocks(self, params: Tensor) -> Iterator[Tensor]:
         """Yield the scores of ``(n, P)`` models on consecutive blocks of samples."""
+        if (own := self._model.own_score) is not None:
+            yield own.of(self._model, params, self._inputs, self._labels)
+            return
         on_cpu = params.device.type == "cpu" or self._model.reads_texts
         predict = (
             Predictor(self._model, params)
@@ -171,10 +175,9 @@ def _outputs_on_gpu(model: FlatModel, params: Tensor, inputs: Tensor) -> Tensor:
     one = activation_bytes_per_sample(model, inputs[:1].cpu(), params.dtype)
     peers = max(1, DEVICE_BYTES // (2 * one * len(rows[0])))
     every = vmap(model.predict, in_dims=(0, None), chunk_size=peers)
-    try:
-        with torch.no_grad():
-            return torch.cat([every(params, some) for some in rows], dim=1)
-    except RuntimeError as error:
-        if not str(error).startswith("vmap"):  # vmap lacks some operations
-            raise
-        return model.predict_all(params, inputs)
+    with torch.no_grad():
+        return batched_or_looped(
+            model,
+            lambda: torch.cat([every(params, some) for some in rows], dim=1),
+            lambda: model.predict_all(params, inputs),
+        )

@@ -131,7 +131,8 @@ class ChunkWork(Protocol):
     def gradient(self, t: int, params: Tensor) -> tuple[Tensor, Report]:
         """Return the gradients of the objectives on the batch of round t, ``(k, P)``.
 
-        They include l2 and weight decay, and the factor of ``peer_weighting``.
+        They include l2 and weight decay, and the factor of ``peer_weighting``. The
+        running statistics in ``params`` are updated, as by any pass in training mode.
         """
         ...
 

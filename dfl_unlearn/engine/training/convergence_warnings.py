@@ -29,7 +29,7 @@ def convergence_warning(run: TrainedRun) -> str:
     if history is None or not len(history.rounds) or run.carried_out:
         return ""
     scores, end = history.accuracy.mean(axis=1), int(history.rounds[-1])
-    what = "test accuracy" if run.score == "accuracy" else "test error"
+    what = "test error" if run.score in ("mse", "loss") else run.rising_score
     # A learning rate drop lifts the score at once; what matters is a further rise.
     fell = max((t for t, _ in run.config.local.lr_steps if t < end), default=0)
     earlier = np.flatnonzero(history.rounds <= max(0.75 * end, (fell + end) / 2))
@@ -63,4 +63,6 @@ def convergence_warning(run: TrainedRun) -> str:
 
 
 def _format_score(run: TrainedRun, score: float) -> str:
-    return f"{100 * score:.1f} %" if run.score == "accuracy" else f"{-score:.3g}"
+    if run.score == "accuracy":
+        return f"{100 * score:.1f} %"
+    return f"{score if run.score == 'metric' else -score:.3g}"

@@ -36,6 +36,7 @@ from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     tested_lower_bound,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.loop_fallback import batched_or_looped
 
 Statistic = Literal["auto", "projection", "residual", "distance", "loss"]
 NAMES = ("projection", "residual", "distance", "loss")
@@ -236,7 +237,11 @@ def _loss_score(
     def score(values: Tensor) -> Floats:
         part = values if place is None else values[:, place : place + 1]
         rows = part.reshape(-1, part.shape[2])
-        losses = torch.cat([vmap(one)(some) for some in rows.split(_CHUNK)])
+        losses = batched_or_looped(
+            known.model,
+            lambda: torch.cat([vmap(one)(some) for some in rows.split(_CHUNK)]),
+            lambda: torch.stack(list(map(one, rows))),
+        )
         found: Floats = losses.reshape(len(values), -1).mean(1).numpy()
         return found
 

@@ -1,8 +1,9 @@
 """Predictive performance of each peer on the test, retain and forget sets.
 
 Accuracy is for classification, mean squared error for regression and loss for language
-models. Judge forget accuracy against that of the retrained model: a sample that
-resembles others stays predictable after perfect unlearning.
+models; see ``models.custom_targets`` for other targets. Judge forget accuracy against
+that of the retrained model: a sample that resembles others stays predictable after
+perfect unlearning.
 """
 
 import torch
@@ -13,6 +14,7 @@ from dfl_unlearn.engine.scoring.per_sample_scores import remembered_accuracy
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName, measures, metrics
+from dfl_unlearn.models.custom_targets import OwnScore
 
 
 @metrics.register("test-accuracy")
@@ -87,22 +89,43 @@ def forget_mse(view: EvaluationView) -> Tensor:
 @metrics.register("test-loss")
 @measures(unit="nats", set="test", common=True)
 def test_loss(view: EvaluationView) -> Tensor:
-    """Test loss of a language model, mean per token."""
+    """Test loss: a language model's mean per token, or that of custom targets."""
     return _loss(view, "test", "test-loss")
 
 
 @metrics.register("retain-loss")
 @measures(unit="nats", set="retain", common=True)
 def retain_loss(view: EvaluationView) -> Tensor:
-    """Retain loss of a language model, mean per token."""
+    """Retain loss: a language model's mean per token, or that of custom targets."""
     return _loss(view, "retain", "retain-loss")
 
 
 @metrics.register("forget-loss")
 @measures(unit="nats", set="forget", common=True)
 def forget_loss(view: EvaluationView) -> Tensor:
-    """Forget loss of a language model, mean per token."""
+    """Forget loss: a language model's mean per token, or that of custom targets."""
     return _loss(view, "forget", "forget-loss")
+
+
+@metrics.register("test-metric")
+@measures(unit="", set="test", common=True)
+def test_metric(view: EvaluationView) -> Tensor:
+    """The model's own metric on the test set."""
+    return _metric(view, "test", "test-metric")
+
+
+@metrics.register("retain-metric")
+@measures(unit="", set="retain", common=True)
+def retain_metric(view: EvaluationView) -> Tensor:
+    """The model's own metric on the retain set of all peers."""
+    return _metric(view, "retain", "retain-metric")
+
+
+@metrics.register("forget-metric")
+@measures(unit="", set="forget", common=True)
+def forget_metric(view: EvaluationView) -> Tensor:
+    """The model's own metric on the forget set."""
+    return _metric(view, "forget", "forget-metric")
 
 
 def _class_subset_accuracy(
@@ -119,6 +142,8 @@ def _class_subset_accuracy(
 
 
 def _accuracy(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
+    if (own := _own_score(view, rows, "accuracy")) is not None:
+        return own
     view.check_task(metric, classes=True)
 
     def measure() -> Tensor:
@@ -133,11 +158,31 @@ def _accuracy(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
     return view.cache.get(key, measure, common=view.cached_as != "after").clone()
 
 
+def _own_score(view: EvaluationView, rows: SetName, name: str) -> Tensor | None:
+    """Return each peer's mean ``own_score``; None unless it has this name."""
+    own = view.model.own_score
+    if own is None or name not in (own.name, "loss"):
+        return None
+    batch, score = view.rows(rows), OwnScore("loss") if name == "loss" else own
+    return score.of(view.model, view.state.params, batch.inputs, batch.labels).mean(1)
+
+
+def _metric(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
+    if (own := _own_score(view, rows, "metric")) is None:
+        raise UnsupportedRequestError(
+            f"{metric}: needs a model with a metric of its own, got none; give one to "
+            "FlatModel.from_module"
+        )
+    return own
+
+
 def _loss(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
+    if (own := _own_score(view, rows, "loss")) is not None:
+        return -own
     if not view.model.reads_texts:
         raise UnsupportedRequestError(
-            f"{metric}: needs a language model, whose outputs are losses, got another; "
-            "use accuracies for classes and mean squared errors for numbers"
+            f"{metric}: needs a language model or custom targets, got predictions; use "
+            "accuracies for classes and mean squared errors for numbers"
         )
     return view.average(rows, lambda losses, _: losses.double())
 

@@ -45,6 +45,7 @@ from dfl_unlearn.models.layer_hooks import (
     linear_and_conv_layers,
     record_layer_inputs_outputs,
 )
+from dfl_unlearn.models.loop_fallback import per_sample_gradients
 from dfl_unlearn.models.modules.jacobian_products import without_fused_attention
 from dfl_unlearn.rng import RngTree
 
@@ -513,23 +514,7 @@ class PerSampleGradients:
         ]
 
     def _autograd_gradients(self, x: Tensor, y: Tensor) -> Tensor:
-        if self._model.reads_texts:  # transformers models do not support vmap
-            return torch.stack(
-                [self._single_gradient(x[k, None], y[k, None]) for k in range(len(x))]
-            )
-
-        def sample_loss(p: Tensor, x: Tensor, y: Tensor) -> Tensor:
-            return self._model.sample_losses(p, (x[None], y[None]))[0]
-
-        found: Tensor = torch.func.vmap(torch.func.grad(sample_loss), (None, 0, 0))(
-            self._theta, x, y
-        )
-        return found
-
-    def _single_gradient(self, x: Tensor, y: Tensor) -> Tensor:
-        leaf = self._theta.clone().requires_grad_()
-        loss = self._model.sample_losses(leaf, (x, y)).sum()
-        return torch.autograd.grad(loss, leaf)[0]
+        return per_sample_gradients(self._model, self._theta, x, y)[0]
 
 
 def iter_per_sample_gradients(

@@ -8,7 +8,7 @@ interact, cannot be read from the code, so both are tested numerically.
 import logging
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -17,10 +17,15 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_float_inputs
-from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
+from dfl_unlearn.errors import (
+    DflUnlearnError,
+    InvalidArgumentError,
+    UnsupportedModelError,
+)
 from dfl_unlearn.models.modules.embeddings import rejecting_non_integer_tokens
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
+from dfl_unlearn.models.modules.jacobian_products import without_fused_attention
+from dfl_unlearn.models.modules.loss_probe import probe_loss
 from dfl_unlearn.models.modules.output_to_logits import Meaning, SingleOutput
 from dfl_unlearn.models.modules.pretraining_assumptions import (
     updated_buffers_assumption,
@@ -84,13 +89,14 @@ class ModelDryRun:
         alone = torch.cat(
             [self._outputs(params, row) for row in self._sample_slices[:2]]
         )
-        self._check_batch_independence("module: its outputs", outputs[:2], alone)
-        losses = self._losses_with_backward_check(params)
-        apart = [
-            self._loss_of(outputs[row], self.labels[row]) for row in self._sample_slices
-        ]
-        self._check_batch_independence("loss: its values", losses, torch.cat(apart))
-        self._losses_with_backward_check(params.double(), self._sample_slices[0])
+        self._check_batch_independence(outputs[:2], alone)
+        self._check_backward_pass(params)
+        if (loss := self.model._loss) is not None:
+            with _suppress_warnings():
+                probe_loss(loss, outputs, self.labels, self.num_classes)
+            if self.model.follows_earlier_rules:
+                loss.coupling = ""
+        self._check_backward_pass(params.double())
         if self.model.only_float32:
             _log.info(
                 "model: has float32 constants, so it computes in float32 where a run "
@@ -98,9 +104,8 @@ class ModelDryRun:
             )
         self._warn_if_double_softmax(params)
         with _watching_buffers(self.model) as updated:
-            if self._is_random_in_training(params):
-                self.model.notes_dropout()
-        if self.model.random:  # otherwise training mode is never used
+            self._try_training_mode(params)
+        if self.model.uses_training_mode:  # otherwise training mode is never used
             _note_updated_buffers(self.model, updated)
         for name, before in updated.items():  # the trial must leave no trace
             self.model._buffers[name].copy_(before)
@@ -133,31 +138,27 @@ class ModelDryRun:
         with torch.no_grad(), _suppress_warnings():
             return self.model.outputs(params, self.inputs[rows])
 
-    def _losses_with_backward_check(
-        self, params: Tensor, rows: slice = slice(None)
-    ) -> Tensor:
-        """Return the losses of some samples, and test the backward pass."""
+    def _check_backward_pass(self, params: Tensor) -> None:
+        """Compute the loss and its gradient."""
         leaves = {
             name: part.detach().requires_grad_()
             for name, part in self.model.named(params).items()
         }
-        inputs = as_float_inputs(self.inputs[rows], params.dtype)
-        labels = self.labels[rows]
+        labels = self.labels
         try:
             with _suppress_warnings():
-                losses = self.model.named_losses(leaves, inputs, labels)
-                parts = list(leaves.values())
-                torch.autograd.grad(losses.sum(), parts, allow_unused=True)
+                loss = self.model.named_batch_loss(leaves, (self.inputs, labels))
+                parts = [leaves[name] for name in self.model.segments]
+                torch.autograd.grad(loss, parts, allow_unused=True)
         except DflUnlearnError:
             raise
         except Exception as error:
-            found = tuple(self._outputs(params, rows).shape)
+            found = tuple(self._outputs(params).shape)
             raise InvalidArgumentError(
                 f"loss: must take outputs of shape {found} and labels of shape "
                 f"{tuple(labels.shape)}, {labels.dtype}, got an error "
                 f"({first_error_line(error)}); {_loss_error_remedy(str(error))}"
             ) from error
-        return losses.detach()
 
     @property
     def _sample_slices(self) -> list[slice]:
@@ -167,35 +168,60 @@ class ModelDryRun:
     def _loss_of(self, outputs: Tensor, labels: Tensor) -> Tensor:
         return self.model.module_losses(outputs, labels)
 
-    def _check_batch_independence(
-        self, what: str, together: Tensor, apart: Tensor
-    ) -> None:
-        if together.shape == apart.shape:
-            size = float(apart.abs().max()) if apart.numel() else 0.0
-            gap = float((together - apart).abs().max()) if apart.numel() else 0.0
-            if not gap > _ALIKE * max(size, 1e-6):  # NaN is left for training to report
-                return
-        raise InvalidArgumentError(
-            f"{what} must be the same for a sample alone and in a batch, got "
-            "different ones; process every sample independently (a column (B, 1) "
-            "minus labels (B,) broadcasts to a matrix: use outputs.squeeze(-1); "
-            "layers must not average over the batch, and may be random only in "
-            "training, as in dropout(x, training=self.training))"
-        )
+    def _check_batch_independence(self, together: Tensor, apart: Tensor) -> None:
+        if not _are_alike(together, apart):
+            raise InvalidArgumentError(
+                "module: its outputs must be the same for a sample alone and in a "
+                "batch, got different ones; in evaluation mode, layers must not "
+                "average over the batch or be random: use torch's batch normalization, "
+                "and dropout(x, training=self.training)"
+            )
 
-    def _is_random_in_training(self, params: Tensor) -> bool:
-        """Return whether training mode is random, e.g. by ``functional.dropout``."""
-        generator = RngTree(0).torch("dropout")
-        before, known = generator.get_state(), self.model.random
-        self.model.random = True
+    def _try_training_mode(self, params: Tensor) -> None:
+        """Note whether training mode is random, or gives other outputs.
+
+        Only then is that mode used, since it rules out the faster kernels.
+        """
+        model, generator = self.model, RngTree(0).torch("dropout")
+        earlier, before = model.follows_earlier_rules, generator.get_state()
+        inputs = self.inputs[:1] if earlier else torch.cat([self.inputs, self.inputs])
+
+        def outputs(inputs: Tensor, *, training: bool) -> Tensor:
+            mode = dropout_enabled(generator) if training else nullcontext()
+            known, model.random = model.random, True
+            try:
+                with (
+                    mode,
+                    torch.no_grad(),
+                    _suppress_warnings(),
+                    without_fused_attention(),
+                ):
+                    return model.outputs(params.clone(), inputs)
+            finally:
+                model.random = known
+
         try:
-            with dropout_enabled(generator):
-                self._outputs(params, self._sample_slices[0])
-        except (DflUnlearnError, RuntimeError, ValueError, TypeError):
-            return False  # it fails in training mode, so that mode is never used
-        finally:
-            self.model.random = known
-        return not torch.equal(before, generator.get_state())
+            trained = outputs(inputs, training=True)
+        except (DflUnlearnError, RuntimeError, ValueError, TypeError) as error:
+            if earlier:
+                return
+            if isinstance(error, UnsupportedModelError) or model.uses_training_mode:
+                raise
+            _log.warning(
+                "model: fails in training mode (%s), so it trains in evaluation mode",
+                first_error_line(error),
+            )
+            return
+        differs = not (earlier or model.statistics) and not _are_alike(
+            trained, outputs(inputs, training=False)
+        )
+        if differs or not torch.equal(before, generator.get_state()):
+            model.notes_dropout()
+        if model.statistics:
+            try:
+                outputs(inputs[:1], training=True)
+            except ValueError:  # it expects more than one value per channel
+                model.least_batch = 2
 
     def infer_output_meaning(self) -> Meaning:
         """Infer what a single output means to the loss, for two classes."""
@@ -272,6 +298,14 @@ class ModelDryRun:
                 UserWarning,
                 stacklevel=2,
             )
+
+
+def _are_alike(first: Tensor, second: Tensor) -> bool:
+    """Return whether outputs agree up to rounding; NaN is left to training."""
+    if first.shape != second.shape or not first.numel():
+        return first.shape == second.shape
+    size = max(float(second.abs().max()), 1e-6)
+    return not float((first - second).abs().max()) > _ALIKE * size
 
 
 def check_shapes(model: "FlatModel", inputs: Tensor, num_classes: int) -> None:

@@ -16,14 +16,27 @@ from torch import Tensor, nn
 from dfl_unlearn.errors import InvalidArgumentError
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
+_WAS_SPARSE = "_was_sparse"
 _CHECKING: ContextVar[bool] = ContextVar("tokens", default=False)
 
 
 def add_token_cast_hooks(module: nn.Module) -> None:
-    """Make a module's embeddings accept integer indices stored as floats."""
+    """Make a module's embeddings accept integer indices stored as floats.
+
+    Their gradients become dense, as is the flat vector; the values are the same.
+    """
     for layer in module.modules():
+        if isinstance(layer, EMBEDDINGS) and layer.sparse:
+            layer.sparse, vars(layer)[_WAS_SPARSE] = False, True
         if type(layer).forward in (nn.Embedding.forward, nn.EmbeddingBag.forward):
             layer.register_forward_pre_hook(_as_tokens)
+
+
+def restore_sparse_gradients(module: nn.Module) -> None:
+    """Give the embeddings that had sparse gradients this setting again."""
+    for layer in module.modules():
+        if vars(layer).pop(_WAS_SPARSE, False):
+            vars(layer)["sparse"] = True
 
 
 @contextmanager

@@ -45,6 +45,11 @@ def per_peer_dropout(generators: Sequence[torch.Generator]) -> Iterator[None]:
         _TURNS.reset(token)
 
 
+def dropout_generator() -> torch.Generator | None:
+    """Return the generator set by ``dropout_enabled``; None outside training steps."""
+    return _GENERATOR.get()
+
+
 def peer_dropout_generators() -> Sequence[torch.Generator]:
     """Return the generators set by ``per_peer_dropout``; empty outside it."""
     return _TURNS.get()
@@ -63,14 +68,18 @@ def dropout_for_peer(peer: int) -> Iterator[None]:
 
 @contextmanager
 def training_mode_if_dropout(
-    module: nn.Module, device: torch.device, *, own: bool = False
+    module: nn.Module,
+    device: torch.device,
+    *,
+    own: bool = False,
+    statistics: bool = False,
 ) -> Iterator[None]:
     """Put a module in training mode if a dropout generator is set.
 
-    Batch normalization statistics stay frozen, and the module returns to evaluation
-    mode afterwards. With ``own``, the module is used only through this context, so it
-    keeps its mode until a call needs the other one: switching takes a tenth of a small
-    model's step.
+    Batch normalization stays frozen unless it has running ``statistics`` to train. The
+    module returns to evaluation mode afterwards. With ``own``, it is used only through
+    this context, so it keeps its mode until a call needs the other one: switching takes
+    a tenth of a small model's step.
     """
     generator = _GENERATOR.get()
     if generator is None:
@@ -81,7 +90,7 @@ def training_mode_if_dropout(
     if not (own and module.training):
         module.train()
         for part in module.modules():
-            if isinstance(part, _BatchNorm):
+            if isinstance(part, _BatchNorm) and not statistics:
                 part.eval()
     try:
         with use_as_global_rng(generator, device):

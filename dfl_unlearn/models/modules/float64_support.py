@@ -25,27 +25,37 @@ class DtypeAdapter(nn.Module):
     Attributes:
         module: A copy of the module; its parameters may be rebound to other storage.
         only_float32: Whether it has to compute in float32.
-        random: Whether it has layers that draw random numbers inside
-            ``dropout.dropout_enabled``.
+        random: Whether it runs in training mode inside ``dropout_enabled``.
+        statistics: Whether that includes its batch normalization.
     """
 
-    def __init__(self, module: nn.Module, *, only_float32: bool, random: bool) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        *,
+        only_float32: bool,
+        random: bool,
+        statistics: bool = False,
+    ) -> None:
         """Store the module."""
         super().__init__()
         self.module = module
         self.only_float32 = only_float32
         self.random = random
+        self.statistics = statistics
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return the outputs in the dtype of the inputs."""
         if not self.random:
             return self._call_module(inputs)
-        with training_mode_if_dropout(self.module, inputs.device, own=True):
+        with training_mode_if_dropout(
+            self.module, inputs.device, own=True, statistics=self.statistics
+        ):
             return self._call_module(inputs)
 
     def _call_module(self, inputs: Tensor) -> Tensor:
         if not self.only_float32:
-            return cast_like(extract_logits(self.module(inputs)), inputs)
+            return cast_like(extract_logits(self.module(inputs), self.module), inputs)
         own = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
         return call_in_float32(self.module, own, inputs)
 
@@ -59,7 +69,7 @@ def call_in_float32(
         for name, value in named.items()
     }
     answer = functional_call(module, single, inputs.float())
-    return extract_logits(answer).to(inputs.dtype)
+    return extract_logits(answer, module).to(inputs.dtype)
 
 
 def cast_like(outputs: Tensor, like: Tensor) -> Tensor:

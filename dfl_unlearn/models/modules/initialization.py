@@ -4,26 +4,31 @@ Fresh parameters are drawn by the layers' initializers from a given generator.
 """
 
 import copy
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from inspect import signature
 from typing import Literal
 
 import torch
 from torch import Tensor, nn
 
 from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.models.modules.earlier_rules import follows_earlier_rules
 from dfl_unlearn.rng import RngTree
 
 Start = Literal["own", "fresh"]
 
 
-def module_initial_params(module: nn.Module) -> Tensor:
-    """Return a module's parameters as one vector of initial parameters.
+def module_initial_params(
+    module: nn.Module, statistics: Mapping[str, Tensor] | None = None
+) -> Tensor:
+    """Return a module's parameters, followed by its ``statistics``, as one vector.
 
     It is a CPU copy of shape ``(P,)``: float32, or float64 if any parameter is.
     """
     parts = []
-    for name, parameter in module.named_parameters():
+    for name, parameter in [*module.named_parameters(), *(statistics or {}).items()]:
         if not bool(parameter.isfinite().all()):
             raise UnsupportedModelError(
                 f"module: parameter {name!r} must be finite to start from, got NaN or "
@@ -73,6 +78,18 @@ def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
             )
             if callable(reset):
                 reset()
+            if not follows_earlier_rules(module):
+                _reset_adapters(layer)
+
+
+def _reset_adapters(layer: nn.Module) -> None:
+    """Initialize a layer of peft as that library does, so that it changes nothing."""
+    if not type(layer).__module__.startswith("peft.tuners."):
+        return
+    for name in filter(re.compile(r"reset_\w+_parameters").fullmatch, dir(type(layer))):
+        reset = getattr(layer, name)
+        for adapter in getattr(layer, "active_adapters", ()):
+            reset(*(adapter, True)[: len(signature(reset).parameters)])
 
 
 def parameters_kept_by_reset(module: nn.Module) -> list[str]:

@@ -66,7 +66,7 @@ def outputs_at_weights(
     """Return a network's outputs for float64 weights, shape ``(B, C)``."""
     # An in-place first layer must not modify the caller's inputs.
     rows = inputs.to(torch.float64, copy=True)
-    return extract_logits(functional_call(network, weights, rows)).reshape(
+    return extract_logits(functional_call(network, weights, rows), network).reshape(
         len(inputs), -1
     )
 

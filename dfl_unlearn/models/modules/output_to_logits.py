@@ -9,11 +9,14 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.models.modules.earlier_rules import follows_earlier_rules
 
 Meaning = Literal["logit", "probability", "number", "target"]
+
+_SELECTED = "_selected_logits"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,24 +58,59 @@ class SingleOutput:
         return z[..., None] if self.column else z
 
 
-def extract_logits(answer: Any) -> Tensor:
+def select_logits(module: nn.Module, logits: int | str) -> None:
+    """Make ``extract_logits`` take this element, key or attribute of the output."""
+    vars(module)[_SELECTED] = logits
+
+
+def extract_logits(answer: Any, module: nn.Module) -> Tensor:
     """Extract the logits from a module's return value.
 
-    It may be a tensor, an object or mapping with ``logits`` (as in transformers), or a
-      tuple whose first element is the logits.
+    Unless ``select_logits`` has chosen, it must be a tensor, an object or mapping with
+    ``logits`` (as in transformers) or ``out`` (as in torchvision), or hold one tensor.
+
+    Raises:
+        UnsupportedModelError: If the logits are ambiguous or absent.
     """
     if isinstance(answer, Tensor):
         return answer
-    found = getattr(answer, "logits", None)
-    if found is None and isinstance(answer, Mapping):
-        found = answer.get("logits", answer.get("out"))
-        if found is None and len(answer) == 1:
-            (found,) = answer.values()
-    elif found is None and isinstance(answer, tuple | list) and answer:
-        found = answer[0]
-    if isinstance(found, Tensor):
-        return found
+    parts: Mapping[Any, Any] = getattr(answer, "__dict__", {})
+    if isinstance(answer, Mapping):
+        parts = answer
+    elif isinstance(answer, tuple | list):
+        parts = dict(enumerate(answer))
+    choice = vars(module).get(_SELECTED)
+    if isinstance(choice, int):
+        values = list(parts.values())
+        logits = values[choice] if -len(values) <= choice < len(values) else None
+    elif choice is not None:
+        logits = parts.get(choice, getattr(answer, choice, None))
+    elif (logits := getattr(answer, "logits", None)) is None:
+        logits = parts.get("logits", parts.get("out"))
+        candidates = [  # a scalar, such as an auxiliary loss, cannot be the logits
+            part
+            for part in parts.values()
+            if part is not None
+            and (len(parts) == 1 or getattr(part, "shape", None) != ())
+        ]
+        if logits is None and len(candidates) == 1:
+            logits = candidates[0]
+        elif logits is None and follows_earlier_rules(module):
+            logits = parts.get(0)
+    if isinstance(logits, Tensor):
+        return logits
+    shapes = [
+        f"logits={key!r} has the shape {tuple(part.shape[1:])} per sample"
+        for key, part in parts.items()
+        if isinstance(part, Tensor)
+    ]
+    if not shapes:
+        raise UnsupportedModelError(
+            "module: must return a tensor, or something with logits, got "
+            f"{type(answer).__name__}; return the logits from forward"
+        )
     raise UnsupportedModelError(
-        "module: must return a tensor, or something with logits, got "
-        f"{type(answer).__name__}; return the logits from forward"
+        f"logits: must select a tensor of the {type(answer).__name__} that the module "
+        f"returns, got {choice!r}; give it to FlatModel.from_module(module, loss, "
+        f"logits=...), where {', '.join(shapes[:10])}"
     )

@@ -8,7 +8,7 @@ be detected from the values. Others, such as plain numbers, cannot even be found
 statement that the model has seen data always becomes an assumption.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -42,7 +42,12 @@ _NOTES: dict[Saw | None, tuple[State, str]] = {
 
 
 def existing_weights_assumption(
-    module: nn.Module, saw: Saw | None, *, start: bool = False, loss: object = None
+    module: nn.Module,
+    saw: Saw | None,
+    *,
+    start: bool = False,
+    loss: object = None,
+    statistics: Iterable[str] = (),
 ) -> Assumption | None:
     """Return the assumption about a module's existing values, if one is needed.
 
@@ -50,6 +55,7 @@ def existing_weights_assumption(
     ``no_data``, or if nothing is stated and no such value is found. ``start`` says
     whether training starts from the module's weights; guarantees relative to the unique
     minimum of a convex objective do not depend on that. ``loss`` is the custom loss.
+    ``statistics`` names the buffers that are trained, and reset with the weights.
     """
     if saw == "no_data":
         return None
@@ -57,6 +63,7 @@ def existing_weights_assumption(
     kept = weights if start else parameters_kept_by_reset(module)
     values: list[tuple[str, Array]] = [(name, weights[name]) for name in kept]
     seen = set(map(id, weights.values()))
+    seen.update(() if start else map(id, map(module.get_buffer, statistics)))
     values += [*_held_arrays(module, "", seen), *_held_arrays(loss, "loss", seen)]
     names = [name for name, value in values if _may_depend_on_data(name, value)]
     if not names and saw is None:
@@ -108,6 +115,19 @@ def dropout_assumption() -> Assumption:
         state="violated",
         note="no bound here covers steps with dropout; train with a dropout rate of 0 "
         "for a guarantee",
+    )
+
+
+def coupled_samples_assumption(cause: str) -> Assumption:
+    """Return the violated assumption that a step is a sum over single samples."""
+    return Assumption(
+        name="independent samples in a batch",
+        value=cause,
+        source="proven",
+        state="violated",
+        note="no bound here covers running statistics, or steps in which a sample's "
+        "gradient may depend on the others; use retrain or noisy-fine-tune, or "
+        "batch_norm='replace' and a loss that returns one value per sample",
     )
 
 

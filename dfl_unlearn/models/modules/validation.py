@@ -11,7 +11,7 @@ from torch.nn.parameter import is_lazy
 
 from dfl_unlearn.errors import UnsupportedModelError
 
-BatchNorm = Literal["refuse", "freeze", "replace"]
+BatchNorm = Literal["train", "freeze", "replace", "refuse"]
 
 _ALWAYS_RANDOM = (nn.FractionalMaxPool2d, nn.FractionalMaxPool3d)
 _HIDDEN_DROPOUT = (nn.MultiheadAttention, nn.RNNBase)
@@ -27,11 +27,21 @@ def has_dropout(module: nn.Module) -> bool:
     )
 
 
+def untrained_batch_norm_layers(module: nn.Module) -> list[str]:
+    """Return the batch normalization layers that have their initial statistics."""
+    return [
+        name
+        for name, layer in module.named_modules()
+        if isinstance(layer, _BatchNorm)
+        and layer.running_var is not None
+        and bool((layer.running_var == 1).all())
+    ]
+
+
 def check_module_supported(module: nn.Module, batch_norm: BatchNorm) -> None:
     """Reject cross-sample state, randomness, and parameters that cannot be flattened.
 
-    Batch normalization is rejected unless ``batch_norm`` is ``freeze``; with
-    ``replace`` it has already been removed.
+    With ``batch_norm="replace"``, batch normalization has already been removed.
 
     Raises:
         UnsupportedModelError: Naming the layer or parameter and an alternative.
@@ -73,17 +83,21 @@ def _violated_requirement(layer: nn.Module, batch_norm: BatchNorm) -> tuple[str,
     """Return the requirement that a layer violates and a remedy, or two ""."""
     per_sample = "process every sample independently"
     if isinstance(layer, _InstanceNorm):
-        if layer.track_running_stats:
+        if layer.track_running_stats and batch_norm != "train":
             return per_sample, "use track_running_stats=False or GroupNorm"
     elif isinstance(layer, _BatchNorm):
         if layer.running_mean is None:
-            return per_sample, "use GroupNorm; there are no statistics to freeze"
+            return (
+                f"{per_sample} in evaluation",
+                "give it track_running_stats=True, or use GroupNorm, which "
+                "batch_norm='replace' substitutes",
+            )
         if batch_norm == "refuse":
             return (
                 per_sample,
-                "use GroupNorm, which FlatModel.from_module(..., "
-                "batch_norm='replace') substitutes, or batch_norm='freeze' to make "
-                "its running statistics constants",
+                "use FlatModel.from_module(..., batch_norm='train'), GroupNorm, which "
+                "batch_norm='replace' substitutes, or batch_norm='freeze' to make its "
+                "running statistics constants",
             )
     elif any(
         type(each).__name__ in ("_SpectralNorm", "SpectralNorm")

@@ -85,7 +85,7 @@ class FisherForgetting:
         self, task: LocalTask[TensorBatch], fisher: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Return mean and variance of every weight, shape ``(P,)`` float64."""
-        mean, variance = task.params.double().clone(), torch.empty_like(fisher)
+        mean, variance = task.params.double().clone(), torch.zeros_like(fisher)
         segments = task.model.segments
         last = next(reversed(segments)).rpartition(".")[0]
         for name, segment in segments.items():

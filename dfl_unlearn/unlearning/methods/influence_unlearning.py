@@ -77,6 +77,7 @@ class InfluenceUnlearning:
     tolerance: float = 1e-8
     max_iterations: int = 500
 
+    needs_independent_samples: ClassVar[bool] = True
     uses: ClassVar[frozenset[TaskPart]] = frozenset(
         {"forget_inputs", "forget_labels", "retain_inputs", "retain_labels"}
     )

@@ -102,4 +102,5 @@ class L1Sparse:
 
 def _l1_norm(work: LocalWork) -> Tensor:
     """Return the differentiable l1 norm of the parameters."""
-    return torch.stack([leaf.abs().sum() for leaf in work.leaves.values()]).sum()
+    norms = [work.leaves[name].abs().sum() for name in work.model.segments]
+    return torch.stack(norms).sum()

@@ -173,6 +173,8 @@ class NoisyFineTune:
             source = int(np.flatnonzero(data.retained)[0])
             models = models[source, None]
         clipped = (models.double() - ball.centre) / ball.unit
+        statistics = slice(run.model.num_parameters, None)  # they start afresh
+        clipped[:, statistics] = 0
         for row in clipped:
             project_ball_(row, ball.radius)
         statement = _certificate(self, run, request, ball, source)
@@ -183,6 +185,7 @@ class NoisyFineTune:
                 source, "noised model", size * models.element_size(), "tree"
             )
         transport.correct()
+        noised[:, statistics] = 0
         rows = (ball.centre + ball.unit * noised).expand(data.n, -1)
         rounds = run.config.rounds if self.rounds is None else self.rounds
         state, gradients = run_recovery_rounds(
@@ -279,12 +282,12 @@ def _with_fresh_schedule_and_noise(
 
 def _init_weight_stds(model: FlatModel) -> Tensor:
     """Return 1 / sqrt(3 fan-in) per parameter; a bias uses its matrix's value."""
-    found, fan_in = torch.empty(model.size, dtype=torch.float64), 1
+    stds, fan_in = torch.ones(model.size, dtype=torch.float64), 1
     for segment in model.segments.values():
         if len(segment.shape) > 1:
             fan_in = max(1, math.prod(segment.shape[1:]))
-        segment.view(found).fill_((3 * fan_in) ** -0.5)
-    return found
+        segment.view(stds).fill_((3 * fan_in) ** -0.5)
+    return stds
 
 
 def _certificate(

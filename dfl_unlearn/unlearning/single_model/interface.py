@@ -217,8 +217,9 @@ class UnlearningMethod(Protocol[Data]):
     Optional class attributes are ``needs`` (required parts of the training record),
     ``uses`` (parts of the task that it reads), ``kinds`` (supported request kinds; all
     by default), ``data_types`` (``TensorBatch`` by default), ``claim`` (the best status
-    of its certificate) and ``keeps`` (names of the personal state that replaces
-    ``needs`` in later requests). Those that depend on hyperparameters are properties.
+    of its certificate), ``keeps`` (names of the personal state that replaces ``needs``
+    in later requests) and ``needs_independent_samples`` (it refuses running
+    statistics). Those that depend on hyperparameters are properties.
     """
 
     def unlearn(self, task: LocalTask[Data], rng: RngTree) -> LocalOutcome:
@@ -319,6 +320,7 @@ def check_model(method: object, model: FlatModel, num_classes: int) -> None:
             f"{model.label_columns} labels; use a method that needs only the loss, "
             "such as fine-tune"
         )
+    _check_independent_samples(method, model)
     there: set[TaskPart] = {"class_count"} if num_classes else set()
     there |= _task_parts_from_model(model)
     missing = (uses_of(method) & {"features", "texts", "class_count"}) - there
@@ -328,6 +330,15 @@ def check_model(method: object, model: FlatModel, num_classes: int) -> None:
             f"{methods.name_of(method)}, got "
             f"{', '.join(sorted(there)) or 'neither classes nor features'}; "
             f"{_missing_part_remedy(missing)}"
+        )
+
+
+def _check_independent_samples(method: object, model: FlatModel) -> None:
+    if model.statistics and getattr(method, "needs_independent_samples", False):
+        raise MissingInputError(
+            f"model: must have no running statistics for {methods.name_of(method)}, "
+            "which needs independent samples, got batch normalization; use fine-tune, "
+            "or train with FlatModel.from_module(module, loss, batch_norm='replace')"
         )
 
 
@@ -356,6 +367,7 @@ def check_task(method: object, task: LocalTask[TensorBatch]) -> None:
             f"params: must have the shape ({task.model.size},), got "
             f"{tuple(task.params.shape)}; pass one peer's row"
         )
+    _check_independent_samples(method, task.model)
     kinds = getattr(method, "kinds", None)
     if kinds is not None and task.request.kind not in kinds:
         raise UnsupportedRequestError(

@@ -20,6 +20,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.models.loop_fallback import per_sample_gradients
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
@@ -160,13 +161,7 @@ def recorded_gradient(
     if not len(batch):
         return decay
     assert clip_norm is not None
-
-    def loss(row: Tensor, x: Tensor, y: Tensor) -> Tensor:
-        return model.sample_losses(row, (x[None], y[None]))[0]
-
-    each: Tensor = torch.func.vmap(torch.func.grad(loss), (None, 0, 0))(
-        params, batch.inputs, batch.labels
-    )
+    each, _ = per_sample_gradients(model, params, batch.inputs, batch.labels)
     work.sample_gradients += len(batch)
     norms = torch.linalg.vector_norm(each, dim=1)
     factor = (clip_norm / norms.clamp_min(1e-30)).clamp_max(1.0)

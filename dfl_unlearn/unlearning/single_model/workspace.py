@@ -6,6 +6,7 @@ so that cost accounting, budgets and frozen weights work the same way for all me
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Literal
 
 import numpy as np
@@ -62,6 +63,11 @@ class LocalWork:
             name: view.detach().requires_grad_()
             for name, view in self.model.named(self.flat.detach()).items()
         }
+        # Optimizers must not move the running statistics, so these are kept apart.
+        self._statistics = self.flat.detach().clone() if self.model.statistics else None
+        for name, segment in self.model.statistics.segments.items():
+            assert self._statistics is not None
+            self.leaves[name] = segment.view(self._statistics)
         self.steps_forget = 0
         self.steps_retain = 0
         self.sample_gradients = 0
@@ -78,6 +84,8 @@ class LocalWork:
         """Set the parameters, shape ``(P,)``; frozen weights are unchanged."""
         with torch.no_grad():
             self.flat.copy_(params)
+            if self._statistics is not None:
+                self._statistics.copy_(params)
             self._restore_frozen_params()
 
     def logits(self, inputs: Tensor) -> Tensor:
@@ -94,21 +102,29 @@ class LocalWork:
 
     def decay(self) -> Tensor:
         """Return the model's l2 term ``(lambda/2) ||params||^2``, with its graph."""
-        total = torch.stack([x.square().sum() for x in self.leaves.values()]).sum()
+        squares = [self.leaves[name].square().sum() for name in self.model.segments]
+        total = torch.stack(squares).sum()
         return self.model.l2 / 2 * total
 
     def objective(self, batch: TensorBatch, logits: Tensor | None = None) -> Tensor:
         """Return the scalar training objective on a batch: mean data term plus l2 term.
 
-        Dropout, if the model has any, uses a random stream specific to the step. Pass
-        the batch's ``logits`` if another loss term uses them too, so that both share
-        one forward and one backward pass.
+        This is a pass in training mode: it updates running statistics, and dropout uses
+        a random stream specific to the step. Pass the batch's ``logits`` if another
+        loss term uses them too, so that both share one pass, in evaluation mode.
         """
-        if logits is None and self.model.drops:
-            with dropout_enabled(self.generator(round=self.steps, draw=_MASKS)):
-                mean = self.losses(batch).mean()
-        elif logits is None:
-            mean = self.losses(batch).mean()
+        model = self.model
+        if logits is None:
+            with (
+                dropout_enabled(self.generator(round=self.steps, draw=_MASKS))
+                if model.drops or model.statistics
+                else nullcontext()
+            ):
+                mean = (
+                    model.named_batch_loss(self.leaves, batch)
+                    if model.coupling
+                    else self.losses(batch).mean()
+                )
         else:
             mean = self.model.losses_of(logits, batch.labels).mean()
         return mean + self.decay() if self.model.l2 else mean
@@ -120,14 +136,10 @@ class LocalWork:
         ``rows`` samples, which count toward the cost.
         """
         self.sample_gradients += rows
-        leaves = list(self.leaves.values())
-        parts = torch.autograd.grad(loss, leaves, allow_unused=True)
-        return torch.cat(
-            [
-                (torch.zeros_like(leaf) if part is None else part).reshape(-1)
-                for leaf, part in zip(leaves, parts, strict=True)
-            ]
-        )
+        leaves = [self.leaves[name] for name in self.model.segments]
+        parts = torch.autograd.grad(loss, leaves, materialize_grads=True)
+        parts += (self.flat.new_zeros(len(self.model.statistics)),)
+        return torch.cat([part.detach().reshape(-1) for part in parts])
 
     def optimizer(
         self, spec: LocalOptimizer, *, fused: bool = False
@@ -190,13 +202,15 @@ class LocalWork:
 
     @torch.no_grad()
     def _restore_frozen_params(self, *optimizers: torch.optim.Optimizer) -> None:
-        if self.mask is None:
-            return
-        self.flat.copy_(torch.where(self.mask, self.flat, self._start))
-        for optimizer in optimizers:
-            for value in optimizer.state[self.flat].values():
-                if isinstance(value, Tensor) and value.shape == self.flat.shape:
-                    value.mul_(self.mask)
+        if self.mask is not None:
+            self.flat.copy_(torch.where(self.mask, self.flat, self._start))
+            for optimizer in optimizers:
+                for value in optimizer.state[self.flat].values():
+                    if isinstance(value, Tensor) and value.shape == self.flat.shape:
+                        value.mul_(self.mask)
+        if self._statistics is not None:
+            first = self.model.num_parameters
+            self.flat[first:] = self._statistics[first:]
 
     @property
     def steps(self) -> int:
@@ -278,7 +292,9 @@ class LocalWork:
         ``params``, shape ``(P,)``, defaults to the current parameters.
         """
         end = self.flat.detach() if params is None else params
-        changeable = self.model.size if self.mask is None else int(self.mask.sum())
+        changeable = (
+            self.model.num_parameters if self.mask is None else int(self.mask.sum())
+        )
         remarks = list(notes)
         if self.task.budget.max_seconds is not None:
             remarks.append("max_seconds was set: the result depends on the machine")

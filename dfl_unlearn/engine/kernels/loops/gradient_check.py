@@ -107,7 +107,7 @@ def _trial_inputs(data: PeerData, model: FlatModel) -> tuple[Tensor, Tensor, Ten
 def _gradient(step: ModuleGradient, row: Tensor, x: Tensor, y: Tensor) -> Tensor:
     found = torch.empty_like(row)
     with torch.enable_grad(), dropout_enabled(torch.Generator()):
-        step(row, x, y, row.new_ones(_ROWS), found)
+        step(row.clone(), x, y, row.new_ones(_ROWS), found)
     return found
 
 
@@ -117,4 +117,4 @@ def _vmap_gradient(model: FlatModel, row: Tensor, x: Tensor, y: Tensor) -> Tenso
     kernel = BatchedKernel(model, rule, inputs=x, labels=y, dtype=row.dtype)
     twice = (torch.stack([part, part]) for part in (row, x, y, row.new_ones(_ROWS)))
     with per_peer_dropout([RngTree(0).torch("dropout"), torch.Generator()]):
-        return kernel.gradients(*twice)[0][1]
+        return kernel.batched_gradients(*twice)[0][1]

@@ -126,6 +126,7 @@ class R2d(R2dHyperparameters):
     """
 
     claim: ClassVar[Literal["certified"]] = "certified"
+    needs_independent_samples: ClassVar[bool] = True
     keeps: ClassVar[frozenset[str]] = frozenset({STATE, PLACE})
 
     @property

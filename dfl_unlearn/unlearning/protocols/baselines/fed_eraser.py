@@ -167,10 +167,13 @@ class FedEraser:
 
 
 def _rescale_to_norms(model: FlatModel, updates: Tensor, like: Tensor) -> Tensor:
-    """Rescale each peer's parameter tensors to their norms in ``like``; 0 stays 0."""
-    found = torch.zeros_like(updates)
+    """Rescale each peer's parameter tensors to their norms in ``like``; 0 stays 0.
+
+    Running statistics keep the update of the calibration steps.
+    """
+    rescaled = updates.clone()
     for array in model.segments.values():
         part = slice(array.offset, array.offset + array.size)
         own, wanted = (x[:, part].norm(dim=1, keepdim=True) for x in (updates, like))
-        found[:, part] = updates[:, part] * torch.where(own > 0, wanted / own, 0.0)
-    return found
+        rescaled[:, part] = updates[:, part] * torch.where(own > 0, wanted / own, 0.0)
+    return rescaled

@@ -83,6 +83,7 @@ class ForgetSetOwners:
             total += len(rows) / int(self.sizes.sum()) * (leaf.detach() - start)
             cost += Cost(sample_gradients=int(work[owner]), steps_forget=count)
         self._transport.work(work)
+        total[self._run.model.num_parameters :] = 0  # weight decay skips the statistics
         return total, cost
 
     def distribute(self, model: Tensor) -> None:

@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.func import grad, vmap
 
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.progress import counted
@@ -24,6 +23,8 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.loop_fallback import per_sample_gradients
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     network_guarantee,
@@ -66,6 +67,7 @@ class Token:
             dtype=run.state.params.dtype if as_trained else torch.float64,
             rng=rng,
             request_id=request.request_id,
+            batch_size=run.config.local.batch_size,
         )
         self._scale = claim.scale
         self._edge: list[bool] = []
@@ -83,6 +85,9 @@ class Token:
         if self._claim.initial_noise_std > 0:
             released = self.noised_start()
             theta = self._claim.variant.start(released, self._claim.initial_noise_std)
+            if (model := self._run.untrained_model).statistics:  # they start afresh
+                first = model.num_parameters
+                theta[first:] = model.init(self._rng)[first:]
         self.start_norm = float(theta.norm())
         centre = theta.clone()
         visit = 0
@@ -236,6 +241,7 @@ class Token:
     def _apply_step(self, theta: Tensor, direction: Tensor, hop: int) -> Tensor:
         """Return the model after a step against a direction."""
         factor = self._pace.factor(hop / len(self._route.holders))
+        direction[self._run.model.num_parameters :] = 0  # the running statistics
         return theta - factor * self.rule.step(theta, direction)
 
     @cached_property
@@ -264,13 +270,15 @@ class LocalGradients:
         dtype: torch.dtype,
         rng: RngTree,
         request_id: str,
+        batch_size: int | None = None,
     ) -> None:
         """Prepare mini-batch sampling.
 
         ``rows`` limits the samples per visit; None uses all. Gradients are computed in
-        ``dtype``, since convolutions are slow in float64.
+        ``dtype``, since convolutions are slow in float64. ``batch_size`` is training's,
+        which matters if the model couples the samples of a batch.
         """
-        self._model = model
+        self._model, self._batch = model, batch_size
         self._data = data
         self._rows, self._dtype = rows, dtype
         self._rng = rng
@@ -296,10 +304,37 @@ class LocalGradients:
                 "method", who=peer, request=self._request_id, round=hop
             )
             rows = generator.permutation(rows)[: self._rows]
+        if self._model.coupling:
+            return self._training_gradient(theta, torch.from_numpy(rows), peer, hop)
         if self._dtype != torch.float64:
             at = torch.from_numpy(rows)
             return self._gradient_sum(theta.to(self._dtype), at).double() / len(at)
         return self._all.gradient_on(theta, rows).sub_(self._model.l2 * theta)
+
+    def _training_gradient(
+        self, theta: Tensor, rows: Tensor, peer: int, hop: int
+    ) -> Tensor:
+        """Return the mean gradient of training batches; update the statistics."""
+        model, store = self._model, self._data.store
+        leaf = theta.to(self._dtype, copy=True).requires_grad_()
+        masks = self._rng.torch(
+            "dropout", who=peer, request=self._request_id, round=hop
+        )
+        named = {k: v.detach().requires_grad_() for k, v in model.named(leaf).items()}
+        total = torch.zeros_like(theta)
+        for some in rows.tensor_split(-(-len(rows) // (self._batch or len(rows)))):
+            with dropout_enabled(masks):
+                loss = model.named_batch_loss(
+                    named, (store.inputs[some], store.labels[some])
+                )
+            parts = torch.autograd.grad(
+                loss, list(named.values()), materialize_grads=True
+            )
+            total.add_(
+                torch.cat([x.reshape(-1) for x in parts]), alpha=len(some) / len(rows)
+            )
+        theta[model.num_parameters :] = leaf.detach()[model.num_parameters :]
+        return total
 
     def _gradient_sum(self, theta: Tensor, rows: Tensor) -> Tensor:
         """Return the gradient sum of some samples in the dtype of ``theta``."""
@@ -317,14 +352,9 @@ def clipped_gradient_sum(
     model: FlatModel, inputs: Tensor, labels: Tensor, theta: Tensor, clip_norm: float
 ) -> Tensor:
     """Return the sum of clipped per-sample data gradients, ``(P,)`` float64."""
-
-    def sample_loss(row: Tensor, x: Tensor, y: Tensor) -> Tensor:
-        return model.sample_losses(row, (x[None], y[None]))[0]
-
     total = torch.zeros_like(theta)
-    per_sample = vmap(grad(sample_loss), in_dims=(None, 0, 0))
     for x, y in zip(inputs.split(64), labels.split(64), strict=True):
         y = y.double() if y.is_floating_point() else y
-        gradients = per_sample(theta, as_float_inputs(x, torch.float64), y)
+        gradients, _ = per_sample_gradients(model, theta, x, y)
         total += clip_rows(gradients, clip_norm)[0].sum(0)
     return total

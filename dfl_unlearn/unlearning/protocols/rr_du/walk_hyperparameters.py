@@ -87,7 +87,8 @@ class WalkSchedule:
             if protocol.optimizer == "adam":
                 return Adam(protocol.learning_rate, run.model.size)
             return ConstantRate(protocol.learning_rate)
-        sizes = self.origin[self.origin != 0].abs()
+        weights = self.origin[: run.model.num_parameters]
+        sizes = weights[weights != 0].abs()
         if run.model.convex or not len(sizes):
             return DistanceOverGradients(self.origin)
         rate = min(

@@ -1,0 +1,89 @@
+"""A trained module together with the preprocessing of the data that trained it."""
+
+import logging
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.table_preprocessing import TablePreprocessing
+from dfl_unlearn.errors import DataError, UnsupportedRequestError
+
+_log = logging.getLogger(__name__)
+
+
+class PreprocessedModule(nn.Module):
+    """A module that takes raw samples, and predicts targets in their own units.
+
+    Attributes:
+        module: The trained module.
+        table: The preprocessing of a table, without its rows; or None.
+    """
+
+    def __init__(self, module: nn.Module, table: TablePreprocessing | None) -> None:
+        """Store both."""
+        super().__init__()
+        self.module, self.table = module, table and replace(table, raw=None)
+
+    def forward(self, samples: Any) -> Any:
+        """Return the outputs for a DataFrame, or a tensor with raw numeric columns.
+
+        Raises:
+            DataError: If a tensor does not have the columns of the model's inputs.
+        """
+        like, table = next(self.module.parameters()), self.table
+        if table is None:
+            return self.module(as_float_inputs(samples, like.dtype))
+        if hasattr(samples, "columns"):
+            inputs = table.transform(samples)
+        else:
+            inputs = torch.as_tensor(samples).to(torch.float64, copy=True)
+            if inputs.shape[1:] != (len(table.inputs),):
+                raise DataError(
+                    f"samples: must have the shape (B, {len(table.inputs)}), got "
+                    f"{tuple(inputs.shape)}; give a DataFrame with the feature columns"
+                )
+            names, columns = list(table.numeric), list(table.numeric.values())
+            raw = inputs[:, columns].cpu()
+            inputs[:, columns] = table.standardized(raw, names).to(inputs)
+        outputs = self.module(inputs.to(like))
+        if table.statistics.keys().isdisjoint(table.labels):
+            return outputs
+        scales = [table.statistics.get(name, (0.0, 1.0)) for name in table.labels]
+        mean, deviation = torch.tensor(scales).T.to(outputs)
+        return outputs * deviation + mean
+
+
+def with_preprocessing(
+    module: nn.Module, data: PeerData, preprocess: bool | None
+) -> nn.Module:
+    """Return the module for raw samples if asked to; see ``TrainedRun.module``.
+
+    Raises:
+        UnsupportedRequestError: If the inputs are the features of an extractor.
+    """
+    if preprocess is not None:
+        validate.of_type(bool, preprocess=preprocess)
+    if preprocess is None and is_standardized(data):
+        _log.warning(
+            "module: was trained on standardized columns; pass preprocess=True for raw "
+            "rows, or preprocess=False for inputs such as data.test.inputs"
+        )
+    if not preprocess:
+        return module
+    if data.extractor is not None:
+        raise UnsupportedRequestError(
+            "preprocess: must be False for a model on extracted features, got True; "
+            "the run does not hold the extractor, so call with_features on new samples"
+        )
+    return PreprocessedModule(module, data.preprocessing).eval()
+
+
+def is_standardized(data: PeerData) -> bool:
+    """Return whether the model's inputs are the standardized columns of a table."""
+    table = data.preprocessing
+    return table is not None and bool(table.statistics) and data.extractor is None

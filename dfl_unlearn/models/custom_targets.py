@@ -1,0 +1,128 @@
+"""Models whose targets only their loss understands: masks, soft labels and the like.
+
+No prediction can be compared with such a target, so the score is the loss or the user's
+metric. Soft labels have an accuracy, that of their most probable class.
+"""
+
+import copy
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
+
+import torch
+from torch import Tensor, nn
+
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.models.losses import CustomLoss, Loss
+from dfl_unlearn.models.modules.dry_run import check_shapes
+from dfl_unlearn.rng import RngTree
+
+if TYPE_CHECKING:
+    from dfl_unlearn.models.flat import FlatModel
+
+SCORED_TOGETHER = 1024
+"""Samples per call of a loss or metric in evaluation."""
+
+
+@dataclass(frozen=True)
+class OwnScore:
+    """How a model is scored; ``metric`` is None for its loss."""
+
+    name: Literal["accuracy", "loss", "metric"]
+    metric: Loss | None = None
+
+    @torch.no_grad()
+    def of(
+        self, model: "FlatModel", params: Tensor, inputs: Tensor, labels: Tensor
+    ) -> Tensor:
+        """Return the scores ``(N, B)`` of models ``(N, P)``; higher is better.
+
+        A value for an entire batch counts for each of its samples.
+        """
+        labels = labels.to(params.device)
+        batches = [part.split(SCORED_TOGETHER) for part in (inputs, labels)]
+        scores = [
+            self._of_batch(model, model.outputs(row, x), y)
+            for row in params
+            for x, y in zip(*batches, strict=True)
+        ]
+        return torch.cat(scores).view(len(params), -1)
+
+    def _of_batch(self, model: "FlatModel", outputs: Tensor, labels: Tensor) -> Tensor:
+        if self.metric is not None:
+            values = torch.as_tensor(self.metric(outputs, labels), device=labels.device)
+        elif model._loss is not None and model._loss.sums:
+            values = -model.module_losses(outputs, labels)
+        else:
+            values = -model.module_batch_loss(outputs, labels)
+        if values.shape not in ((), (len(labels),)):
+            raise InvalidArgumentError(
+                "metric: must return one value, or one per sample, got the shape "
+                f"{tuple(values.shape)} for {len(labels)} samples; take the mean over "
+                "all dimensions but the batch"
+            )
+        return values.double().expand(len(labels))
+
+
+def with_own_score(
+    model: "FlatModel", inputs: Tensor, labels: Tensor, num_classes: int
+) -> "FlatModel | None":
+    """Return a copy that is scored by its loss or metric; None if it has predictions.
+
+    Raises:
+        InvalidArgumentError: If the targets need a loss that the model lacks, or there
+            is a metric for classes.
+    """
+    metric = model.metric
+    if num_classes:
+        if metric is not None:
+            raise InvalidArgumentError(
+                f"metric: must be None for {num_classes} classes, which are scored by "
+                "accuracy, got a function; leave it out, and register further metrics "
+                "for evaluate"
+            )
+        return None
+    own = model.recipe is None and not model.reads_texts and model.label_loss is None
+    free = labels.ndim > 2 or not labels.is_floating_point()
+    soft = labels.ndim == 2 and not free and _are_probabilities(labels)
+    loss = model._loss
+    if own and (free or soft) and model.loss_name == "cross-entropy":
+        loss = CustomLoss(nn.CrossEntropyLoss(ignore_index=model._ignored_label))
+    elif own and free and model.loss_name == "binary-logistic":
+        loss = CustomLoss(nn.BCEWithLogitsLoss())
+    if free and (loss is None or not own):
+        raise InvalidArgumentError(
+            f"loss: must be your own for targets of shape {tuple(labels.shape[1:])}, "
+            f"{labels.dtype}, got {model.loss_label}; use "
+            "FlatModel.from_module(module, loss), e.g. with nn.CrossEntropyLoss() for "
+            "segmentation, or for a regression give the data num_classes=0"
+        )
+    if not own or (loss is None and metric is None):
+        return None
+    scored = copy.copy(model)
+    if loss is not model._loss:
+        scored._loss, scored.loss_name, scored._tried = loss, "custom", None
+        scored.structure = scored.convolutions = scored.one_output = None
+    check_shapes(scored, inputs, 0)
+    params = scored.init(RngTree(0)).float()
+    with torch.no_grad():
+        shape = scored.outputs(params, inputs[:2]).shape[1:]
+    predicts = shape == labels.shape[1:] or (labels.ndim == 1 and shape == (1,))
+    soft = soft and predicts and not (loss and loss.of_numbers)
+    if metric is not None:
+        scored.own_score = OwnScore("metric", metric)
+    elif soft and not model.follows_earlier_rules:
+        scored.own_score = OwnScore("accuracy", _has_most_probable_class)
+    elif free or not predicts:
+        scored.own_score = OwnScore("loss")
+    else:
+        return None
+    scored.check_data(inputs, 0, labels)
+    return scored
+
+
+def _are_probabilities(labels: Tensor) -> bool:
+    return bool((labels >= 0).all() and ((labels.sum(1) - 1).abs() < 1e-3).all())
+
+
+def _has_most_probable_class(outputs: Tensor, labels: Tensor) -> Tensor:
+    return outputs.argmax(1) == labels.argmax(1)

@@ -1,0 +1,121 @@
+"""Comparison of a custom loss with the mean of its per-sample values.
+
+Our kernels weight and sum per-sample losses. That is the user's loss only if it is such
+a mean, which class weights, ``reduction="sum"`` and losses over pairs of samples are
+not. The probe batches are synthetic, so the result depends on no peer's samples.
+"""
+
+import math
+from collections.abc import Iterator
+from itertools import product
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.models.losses import CustomLoss, Loss
+from dfl_unlearn.rng import RngTree
+
+_ROWS = 7  # besides one sample of each class
+_MOST_NUMBERS = 2**22  # of a probe's outputs
+_ROUNDING = 1e-4  # relative
+
+
+def probe_loss(
+    loss: CustomLoss, outputs: Tensor, labels: Tensor, num_classes: int
+) -> None:
+    """Set the loss's attributes; of the arguments, only shapes and dtypes matter.
+
+    Raises:
+        InvalidArgumentError: If samples are coupled only because a column of outputs
+            is broadcast against the labels.
+    """
+    probes = list(_probe_batches(outputs, labels, num_classes))
+    loss.coupling, loss.one_at_a_time, loss.needs_pairs = "", False, False
+
+    def agree(first: Loss, second: Loss) -> bool:
+        results = [_agree_on(first, second, *probe) for probe in probes]
+        return True in results and False not in results
+
+    def has_gradient(function: Loss) -> bool:
+        results = [_value_and_gradient(function, *probe) for probe in probes]
+        return any(result is not None and bool(result[1].any()) for result in results)
+
+    def mean_alone(outputs: Tensor, labels: Tensor) -> Tensor:
+        return loss.of_single_samples(outputs, labels).mean()
+
+    def unreduced(outputs: Tensor, labels: Tensor) -> Tensor:
+        return loss(outputs, labels).mean()
+
+    def unreduced_alone(outputs: Tensor, labels: Tensor) -> Tensor:
+        return torch.cat(list(map(loss, outputs.split(1), labels.split(1)))).mean()
+
+    def squeezed(outputs: Tensor, labels: Tensor) -> Tensor:
+        return loss.of_batch(outputs[:, 0], labels)
+
+    def with_column(outputs: Tensor, labels: Tensor) -> Tensor:
+        return loss.of_batch(outputs, labels[:, None])
+
+    scalar = loss.raw(outputs, labels).ndim == 0
+    coupled = False in [_agree_on(unreduced, unreduced_alone, *p) for p in probes]
+    column = outputs.shape[1:] == (1,) and labels.ndim == 1
+    suspect = column and not agree(loss.of_batch, mean_alone)
+    if suspect and (agree(squeezed, mean_alone) or agree(with_column, mean_alone)):
+        raise InvalidArgumentError(
+            "loss: its values must be the same for a sample alone and in a batch, got "
+            "different ones; a column (B, 1) minus labels (B,) broadcasts to a matrix: "
+            "use outputs.squeeze(-1)"
+        )
+    loss.one_at_a_time = scalar or coupled
+    # No probe can show that a function always takes the mean, or know which values of
+    # a mask are ignored. Calling the loss itself is right in any case.
+    masks = not num_classes and not labels.is_floating_point()
+    if loss.one_at_a_time or masks or not agree(loss.of_batch, unreduced):
+        loss.coupling = "a loss with its own reduction"
+    loss.needs_pairs = has_gradient(loss.of_batch) and not has_gradient(mean_alone)
+
+
+def _probe_batches(
+    outputs: Tensor, labels: Tensor, num_classes: int
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield batches in the domains that losses have: any numbers, or probabilities."""
+    generator = RngTree(0).torch("init")
+    width = max(1, math.prod(outputs.shape[1:]))
+    rows = num_classes + min(_ROWS, max(2, _MOST_NUMBERS // width))
+    shape = rows, *labels.shape[1:]
+    if labels.is_floating_point():
+        uniform = torch.rand(shape, generator=generator, dtype=labels.dtype)
+        targets = [uniform, uniform.round(), 1 + 10 * uniform]
+    else:  # every class occurs, and some more often than others
+        order = torch.randperm(math.prod(shape), generator=generator)
+        targets = [(order % max(num_classes, 2)).view(shape)]
+    normal = torch.randn(rows, *outputs.shape[1:], generator=generator)
+    return product([normal, normal.sigmoid()], targets)
+
+
+def _agree_on(
+    first: Loss, second: Loss, outputs: Tensor, labels: Tensor
+) -> bool | None:
+    """Compare two losses and their gradients; None if the first is undefined here."""
+    expected = _value_and_gradient(first, outputs, labels)
+    if expected is None:
+        return None
+    actual = _value_and_gradient(second, outputs, labels)
+    return actual is not None and all(
+        (a - b).norm() <= _ROUNDING * b.norm()
+        for a, b in zip(actual, expected, strict=True)
+    )
+
+
+@torch.enable_grad()
+def _value_and_gradient(
+    function: Loss, outputs: Tensor, labels: Tensor
+) -> tuple[Tensor, Tensor] | None:
+    leaf = outputs.clone().requires_grad_()
+    try:
+        value = function(leaf, labels)
+        (gradient,) = torch.autograd.grad(value, leaf, materialize_grads=True)
+    except Exception:  # the user's loss, outside its domain
+        return None
+    finite = value.isfinite() and gradient.isfinite().all()
+    return (value.detach(), gradient) if finite else None
