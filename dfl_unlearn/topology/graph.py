@@ -15,7 +15,7 @@ from typing import Any, Protocol
 import networkx as nx
 import numpy as np
 from numpy.typing import NDArray
-from scipy.sparse import coo_array, csr_array
+from scipy.sparse import coo_array, csr_array, issparse
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer, resolve_peer
@@ -33,6 +33,7 @@ from dfl_unlearn.topology.positions import (
     graph_positions,
     validate_positions,
 )
+from dfl_unlearn.topology.readers.adjacency_matrix import Matrix, edges_from_matrix
 from dfl_unlearn.topology.simple_graph import (
     check_connected,
     check_graph_size,
@@ -155,7 +156,7 @@ class Topology:
     @classmethod
     def from_graph(
         cls,
-        graph: nx.Graph,
+        graph: nx.Graph | Matrix,
         mixing: str = "metropolis-hastings",
         *,
         name: str = "",
@@ -166,12 +167,14 @@ class Topology:
         largest_component: bool = False,
         **mixing_options: Any,
     ) -> "Topology":
-        """Build a topology from a NetworkX graph and a mixing rule.
+        """Build a topology from a NetworkX graph or a matrix, and a mixing rule.
 
         Args:
-            graph: At least two nodes, with any names. Self-loops are dropped with a
-                warning.
-            mixing: A registered mixing rule, see ``mixing_rules.names()``.
+            graph: At least two nodes, with any names. An array or a tensor of shape
+                ``(N, N)`` is an adjacency matrix, or W itself for the rule ``user``.
+            mixing: A registered mixing rule, see ``mixing_rules.names()``. ``user``
+                takes the given weights, with self-loops as self-weights. The others
+                drop self-loops and ignore mixing weights, with a warning.
             name: Name shown in reports and figures.
             labels: One string per peer, in peer order; defaults to the node names.
             order: ``file`` sorts integers by value and keeps other names in graph
@@ -184,10 +187,15 @@ class Topology:
             **mixing_options: Arguments of the rule, e.g. ``matrix`` for ``user``.
 
         Returns:
-            The topology, doubly stochastic unless the rule is ``out-degree``.
+            The topology, doubly stochastic unless the rule is ``out-degree`` or
+            ``user``.
         """
+        graph = _mixing.tensor_to_array(graph)
+        if isinstance(graph, np.ndarray) or issparse(graph):
+            graph = edges_from_matrix(graph, "graph")
         plain, names = relabel_graph(
             graph,
+            mixing=mixing,
             order=order,
             make_undirected=make_undirected,
             merge_parallel=merge_parallel,
@@ -217,7 +225,8 @@ class Topology:
             **mixing_options: Arguments of the rule.
 
         Returns:
-            The topology, doubly stochastic unless the rule is ``out-degree``.
+            The topology, doubly stochastic unless the rule is ``out-degree`` or
+            ``user``.
 
         Raises:
             TopologyError: If the graph has fewer than two nodes or is otherwise
@@ -232,8 +241,8 @@ class Topology:
         labels = tuple(map(to_single_line, labels))
         check_connected(plain, labels)
         weights = mixing_rules.build(mixing, graph=plain, **mixing_options)
-        pushed = mixing == "out-degree"
-        kind = _mixing.stochastic_kind(weights) if pushed else "doubly"
+        any_kind = mixing in ("out-degree", "user")
+        kind = _mixing.stochastic_kind(weights) if any_kind else "doubly"
         return cls(
             graph=plain, weights=weights, name=name, labels=labels, stochastic=kind
         )

@@ -15,14 +15,14 @@ from dfl_unlearn.topology.load_and_save import (
     default_mixing_rule,
     load_topology,
 )
+from dfl_unlearn.topology.mixing import tensor_to_array
 from dfl_unlearn.topology.readers.adjacency_matrix import edges_from_matrix
 from dfl_unlearn.topology.readers.edge_arrays import check_weights
-from dfl_unlearn.topology.simple_graph import build_simple_graph
+from dfl_unlearn.topology.simple_graph import USE_WEIGHTS, build_simple_graph
 
 _REMEDIES = {
     "DataFrame": "convert an edge list with networkx.from_pandas_edgelist, or an "
     "adjacency matrix with frame.to_numpy()",
-    "Tensor": "use tensor.numpy()",
     "list": "use networkx.Graph(pairs), or numpy.array(rows) for a matrix",
     "tuple": "use networkx.Graph(pairs), or numpy.array(rows) for a matrix",
 }
@@ -38,7 +38,8 @@ def as_topology(given: Any, *, n: int | None = None) -> Topology:
             sparse symmetric adjacency matrix, whose nonzero entries are edges; the name
             of a preset, pinned graph or family; or the path of a file that
             ``load_topology`` reads. Matrix entries other than 1 are kept as edge
-            weights, which the mixing rule ignores.
+            weights, which the mixing rule ignores; ``Topology.from_graph(given,
+            "user")`` mixes by them. A tensor is read like an array.
         n: Number of peers, if a name is given.
 
     Returns:
@@ -59,6 +60,7 @@ def as_topology(given: Any, *, n: int | None = None) -> Topology:
     if isinstance(given, str | os.PathLike):
         size: dict[str, Any] = {} if n is None else {"n": n}
         return load_topology(given, **size)
+    given = tensor_to_array(given)
     if isinstance(given, np.ndarray) or issparse(given):
         return _from_adjacency_matrix(given)
     if isinstance(given, nx.Graph):
@@ -83,7 +85,8 @@ def _from_adjacency_matrix(matrix: Any) -> Topology:
         raise InvalidArgumentError(
             "topology: must be a symmetric matrix, got one that differs from its "
             "transpose; use numpy.maximum(matrix, matrix.T), or Topology.from_graph "
-            "with a networkx.DiGraph to keep directions"
+            "with a networkx.DiGraph to keep directions. If it holds mixing weights, "
+            f"{USE_WEIGHTS}"
         )
     graph, labels = build_simple_graph(
         links,

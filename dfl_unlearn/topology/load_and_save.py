@@ -63,7 +63,7 @@ def load_topology(
 
     A name is looked up among the presets, the pinned graphs and the registered
     families, in this order. Anything with a file extension is a path. Edge weights in a
-    file are kept as graph attributes, but the mixing rule ignores them.
+    file are kept as graph attributes; only ``mixing="user"`` mixes by them.
 
     Args:
         name_or_path: E.g. ``"ring"``, ``"karate-34"``, ``"chordal-ring"`` once it is
@@ -226,7 +226,7 @@ def _load_graph(
     where = validate.strip_control_chars(str(path))
     options = dict(parameters)
     expected = options.pop("n", None)
-    known = list(inspect.signature(read_graph).parameters)[1:]
+    known = list(inspect.signature(read_graph).parameters)[2:]
     for key in options:
         if key not in known:
             near = difflib.get_close_matches(key, known, n=1)
@@ -235,7 +235,7 @@ def _load_graph(
                 f"{key}: unknown parameter of the graph file {where}; {hint}"
                 f"it takes n, {', '.join(known)}"
             )
-    graph, labels = read_graph(path, **options)
+    graph, labels = read_graph(path, mixing, **options)
     if expected is not None and expected != len(labels):
         raise TopologyError(
             f"n: must be the number of peers of {where}, {len(labels)}, "

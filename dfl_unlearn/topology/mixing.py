@@ -3,9 +3,9 @@ r"""Mixing rules, which assign the gossip weights of a communication graph.
 A rule turns a graph with nodes ``0 .. N-1`` into a float64 mixing matrix W of shape
 ``(N, N)``. ``W[i, j]`` is the weight that peer i gives to peer j. It may be positive
 only on the diagonal and where j sends to i (an edge, or the arc j -> i). All rules
-except ``out-degree``, which is for directed graphs, give a doubly stochastic W. Gossip
-then preserves the average of the peers' parameters and converges to it at the rate of
-the second largest eigenvalue modulus (SLEM).
+except ``out-degree`` and ``user`` always give a doubly stochastic W. Gossip then
+preserves the average of the peers' parameters and converges to it at the rate of the
+second largest eigenvalue modulus (SLEM).
 
 A rule is a function ``(graph, *, ...)`` that returns a SciPy CSR array (or a dense
 array); ``Topology`` checks what it returns.
@@ -18,7 +18,9 @@ References:
 """
 
 import math
-from typing import Literal, TypeAlias
+import sys
+from numbers import Real
+from typing import Any, Literal, TypeAlias
 
 import networkx as nx
 import numpy as np
@@ -33,6 +35,12 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.adjacency import adjacency_matrix, hop_distances
+from dfl_unlearn.topology.rounding import (
+    NOISE,
+    repair_rounding,
+    sum_tolerance,
+    sums_to_one,
+)
 from dfl_unlearn.topology.spectrum import (
     second_and_last_eigenvalues,
     slem,
@@ -43,6 +51,7 @@ Stochastic = Literal["doubly", "row", "column"]
 Matrix: TypeAlias = csr_array | NDArray[np.float64]
 
 TOLERANCE = 1e-10
+SELF_WEIGHT = "self_weight"  # node attribute that keeps the weight of a self-loop
 
 __all__ = [
     "Matrix",
@@ -214,17 +223,41 @@ def out_degree(graph: nx.Graph) -> csr_array:
 
 
 @mixing_rules.register("user")
-def user(graph: nx.Graph, *, matrix: Matrix) -> csr_array:
-    """Use a user-supplied matrix, which is validated like any other.
+def user(graph: nx.Graph, *, matrix: Matrix | None = None) -> csr_array:
+    """Use the given weights: those of the graph's edges, or a matrix.
+
+    The rows, the columns or both must sum to one, up to rounding to float32 or to four
+    decimals. Rounding is repaired without changing zeros or symmetry. Weights whose
+    sums are within 1e-10 of one keep their exact values.
 
     Args:
-        graph: Undirected or directed, with nodes ``0 .. N-1``.
-        matrix: W, dense or sparse, shape ``(N, N)``; row i is peer i.
+        graph: Undirected or directed, with nodes ``0 .. N-1``. The ``weight`` of the
+            arc j -> i is ``W[i, j]``, and that of a self-loop is a self-weight. Without
+            any self-loop, each peer keeps what its edges leave of 1.
+        matrix: W as an array or a tensor, dense or sparse, shape ``(N, N)``; row i is
+            peer i. It takes the place of the edge weights.
 
     Returns:
-        W, shape ``(N, N)``.
+        W, doubly, row or column stochastic, shape ``(N, N)``.
+
+    Raises:
+        InvalidMixingMatrixError: If weights are missing or not stochastic, or fail
+            another condition of ``checked``.
     """
-    return checked(matrix, graph, stochastic="doubly")
+    given = _as_csr(_edge_weights(graph) if matrix is None else tensor_to_array(matrix))
+    given.data[(given.data < 0) & (given.data >= -NOISE)] = 0.0
+    _check_and_clean_entries(given, graph)
+    weights = repair_rounding(given, TOLERANCE)
+    if weights is None:
+        sums = given.sum(axis=1)
+        worst = int(np.argmax(np.abs(sums - 1.0)))
+        raise InvalidMixingMatrixError(
+            f"weights: row {worst} must sum to 1, got {sums[worst]:.12g}; normalize "
+            "the rows (for push-sum, the columns), self-weights included, and keep at "
+            "least four decimals, or choose another mixing rule"
+        )
+    _check_irreducible_aperiodic(weights)
+    return _as_csr(weights)
 
 
 # --- properties of a mixing matrix ------------------------------------------------
@@ -273,11 +306,6 @@ def checked(
         InvalidTypeError: If ``weights`` is not a real matrix.
     """
     matrix = _as_csr(weights)
-    n = graph.number_of_nodes()
-    if matrix.shape != (n, n):
-        raise InvalidMixingMatrixError(
-            f"weights: must have shape ({n}, {n}), one row per peer, got {matrix.shape}"
-        )
     _check_and_clean_entries(matrix, graph)
     _check_sums(matrix, stochastic)
     if connected:
@@ -290,7 +318,65 @@ def adjacency(graph: nx.Graph) -> csr_array:
     return adjacency_matrix(graph).copy()
 
 
+def has_fractional_weights(graph: nx.Graph) -> bool:
+    """Return whether all edges have a weight up to 1, and at least one is below."""
+    weights = [weight for _, _, weight in graph.edges(data="weight")]
+    small = all(isinstance(weight, Real) and weight < 1.001 for weight in weights)
+    return small and min(weights, default=1) < 1
+
+
+def has_mixing_weights(graph: nx.Graph) -> bool:
+    """Return whether the rule ``user`` accepts the weights of a graph's edges."""
+    if not has_fractional_weights(graph):
+        return False
+    try:
+        user(graph)
+    except InvalidMixingMatrixError:
+        return False
+    return True
+
+
+def tensor_to_array(given: Any) -> Any:
+    """Return a PyTorch tensor as a NumPy array, and anything else unchanged."""
+    torch = sys.modules.get("torch")
+    if torch is None or not isinstance(given, torch.Tensor):
+        return given
+    dense = given.detach().cpu().to_dense()
+    return (dense.double() if dense.is_floating_point() else dense).numpy()
+
+
 # --- helpers ----------------------------------------------------------------------
+
+
+def _edge_weights(graph: nx.Graph) -> csr_array:
+    """Return W as the edges give it; missing self-weights fill the rows up to 1."""
+    n, own = len(graph), nx.get_node_attributes(graph, SELF_WEIGHT)
+    edges = [*graph.edges(data="weight"), *((i, i, w) for i, w in own.items())]
+    if not graph.is_directed():
+        edges += [(v, u, weight) for u, v, weight in edges if u != v]
+    for u, v, weight in edges:
+        if not isinstance(weight, Real):
+            raise InvalidMixingMatrixError(
+                "mixing 'user': every edge must have a weight, got "
+                f"{validate.safe_repr(weight)} from peer {u} to peer {v}; set its "
+                "attribute 'weight', or choose another mixing rule"
+            )
+    table = np.array(edges, dtype=np.float64).reshape(-1, 3)
+    senders, receivers = table[:, :2].T.astype(np.int64)
+    matrix = csr_array((table[:, 2], (receivers, senders)), shape=(n, n))
+    if (senders == receivers).any() or sums_to_one(matrix, 0) or sums_to_one(matrix, 1):
+        return matrix
+    sent, received = matrix.sum(axis=0), matrix.sum(axis=1)
+    tolerance = sum_tolerance(matrix, 1)
+    if (uneven := abs(sent - received) > tolerance + sum_tolerance(matrix, 0)).any():
+        peer = int(np.argmax(uneven))
+        raise InvalidMixingMatrixError(
+            "weights: without self-loops, each peer must send as much as it receives, "
+            f"got {sent[peer]:g} and {received[peer]:g} at peer {peer}; add self-loops "
+            "with which the incoming weights (for push-sum, the outgoing) sum to 1"
+        )
+    rest = 1.0 - (sent + received) / 2
+    return csr_array(matrix + diags_array(np.where(rest > tolerance, rest, 0.0)))
 
 
 def _undirected_adjacency(graph: nx.Graph, rule: str) -> coo_array:
@@ -353,6 +439,11 @@ def _as_csr(weights: Matrix) -> csr_array:
 
 def _check_and_clean_entries(matrix: csr_array, graph: nx.Graph) -> None:
     """Reject negative, non-finite and non-edge entries; zero those in tolerance."""
+    n = graph.number_of_nodes()
+    if matrix.shape != (n, n):
+        raise InvalidMixingMatrixError(
+            f"weights: must have shape ({n}, {n}), one row per peer, got {matrix.shape}"
+        )
     entries = coo_array(matrix)
     rows, columns = entries.coords
     values = matrix.data
@@ -362,7 +453,6 @@ def _check_and_clean_entries(matrix: csr_array, graph: nx.Graph) -> None:
         raise InvalidMixingMatrixError(
             f"weights[{i}, {j}]: must be non-negative and finite, got {value:g}"
         )
-    n = matrix.shape[0]
     links = coo_array(adjacency_matrix(graph))
     allowed = np.sort(links.col.astype(np.int64) * n + links.row)
     on_graph = (rows == columns) | _isin_sorted(
@@ -398,7 +488,8 @@ def _check_sums(matrix: csr_array, stochastic: Stochastic) -> None:
         if abs(sums[worst] - 1.0) > TOLERANCE:
             raise InvalidMixingMatrixError(
                 f"weights: {word} {worst} must sum to 1, got {sums[worst]:.12g}; "
-                f"stochastic={stochastic!r} was declared"
+                f"stochastic={stochastic!r} was declared. Topology.from_graph(weights, "
+                "'user') finds the kind and repairs rounding"
             )
 
 

@@ -1,8 +1,10 @@
 """Conversion of arbitrary graphs to simple graphs with nodes ``0 .. N-1``."""
 
+from dataclasses import replace
 from typing import cast
 
 import networkx as nx
+import numpy as np
 from scipy.sparse import csgraph
 
 from dfl_unlearn._core import validate
@@ -12,14 +14,19 @@ from dfl_unlearn.errors import (
     TopologyError,
 )
 from dfl_unlearn.topology.adjacency import adjacency_matrix
+from dfl_unlearn.topology.mixing import has_mixing_weights, mixing_rules, user
 from dfl_unlearn.topology.peer_order import ORDERS, Order, order_by_graph, order_by_name
 from dfl_unlearn.topology.readers import edge_arrays as _links
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
+from dfl_unlearn.topology.rounding import is_nearly_symmetric
+
+USE_WEIGHTS = "pass Topology.from_graph(graph_or_matrix, 'user') as the topology"
 
 
 def relabel_graph(
-    graph: nx.Graph,
+    graph: nx.Graph | EdgeArrays,
     *,
+    mixing: str | None = None,
     order: str = "file",
     strict: bool = False,
     make_undirected: bool = False,
@@ -36,9 +43,12 @@ def relabel_graph(
         A copy with sorted nodes and edges and their attributes, and the old names as
         strings.
     """
-    validate.of_type(nx.Graph, graph=graph)
-    check_graph_size(graph.number_of_nodes(), graph.number_of_edges(), source=source)
-    links = _links.edges_from_networkx(graph)
+    if isinstance(graph, EdgeArrays):
+        links = graph
+    else:
+        validate.of_type(nx.Graph, graph=graph)
+        check_graph_size(len(graph), graph.number_of_edges(), source=source)
+        links = _links.edges_from_networkx(graph)
     places = (
         order_by_name(links.names, source, texts=False)
         if validate_order(order) == "name"
@@ -47,6 +57,7 @@ def relabel_graph(
     return build_simple_graph(
         links,
         places,
+        mixing=mixing,
         strict=strict,
         directed=not make_undirected,
         make_undirected=make_undirected,
@@ -66,10 +77,13 @@ def build_simple_graph(
     merge_parallel: bool,
     largest_component: bool,
     source: str,
+    mixing: str | None = None,
+    remedy: str = USE_WEIGHTS,
 ) -> tuple[nx.Graph, tuple[str, ...]]:
     """Build a simple graph from edge arrays whose size is already checked.
 
-    ``places`` gives each peer's vertex index, and ``directed`` keeps directions. The
+    ``places`` gives each peer's vertex index, and ``directed`` keeps directions.
+    ``remedy`` says how to use mixing weights that the rule ``mixing`` ignores. The
     other options are those of ``relabel_graph``.
 
     Returns:
@@ -92,13 +106,28 @@ def build_simple_graph(
             f"{source}: graph has no nodes; a network needs at least 2 peers"
         )
     _links.check_weights(links, source)
-    links = _links.drop_self_loops(links, source, strict=strict)
+    loops = 0 if mixing == "user" else int((links.tails == links.heads).sum())
+    if loops and strict:
+        raise TopologyError(f"{source}: must have no self-loops, got {loops}")
+    if mixing == "user" and links.directed and links.matrix is not None:
+        if is_nearly_symmetric(links.matrix):
+            links = replace(links, directed=False).select_edges(
+                links.tails <= links.heads
+            )
+        else:  # W[i, j] belongs to the arc j -> i
+            links = replace(links, tails=links.heads, heads=links.tails)
+            directed = not make_undirected
+    links = _links.drop_self_loops(links)
     if links.directed and not directed:
         links = _links.drop_directions(
             links, source, forced=make_undirected, merge=merge_parallel
         )
     links = _links.renumbered_subgraph(links, places)
     links = _links.merge_parallel_edges(links, source, merge=merge_parallel)
+    linked = np.array([edge.get("weight", 1) > 0 for edge in links.attributes or ()])
+    zeros = len(linked) - int(linked.sum())
+    if zeros and mixing == "user":  # no message travels along such an edge
+        links, zeros = links.select_edges(linked), 0
     if largest_component:
         kept = _links.largest_component_vertices(links)
         if len(kept) < links.n:
@@ -106,7 +135,25 @@ def build_simple_graph(
                 f"{source}: kept the largest component, {len(kept)} of {links.n} peers"
             )
             links = _links.renumbered_subgraph(links, kept.tolist())
-    return _links.build_networkx_graph(links), tuple(map(str, links.names))
+    graph = _links.build_networkx_graph(links)
+    # A custom rule may read the edge weights itself.
+    built_in = mixing is None or mixing_rules.get(mixing).__module__ == user.__module__
+    if mixing != "user" and built_in and links.attributes and has_mixing_weights(graph):
+        _links.warn_ambiguous_input(
+            f"{source}: the weights look like mixing weights, but are ignored and "
+            f"replaced by those of the mixing rule; to use them, {remedy}"
+        )
+    elif loops:
+        _links.warn_ambiguous_input(
+            f"{source}: dropped {loops} self-loop{'s' if loops > 1 else ''}; the "
+            "mixing rule sets a peer's self-weight"
+        )
+    if zeros:
+        _links.warn_ambiguous_input(
+            f"{source}: kept {zeros} edge{'s' if zeros > 1 else ''} of weight 0; "
+            "remove such edges if their peers are not linked"
+        )
+    return graph, tuple(map(str, links.names))
 
 
 def validate_order(order: object) -> Order:

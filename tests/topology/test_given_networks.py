@@ -49,9 +49,6 @@ def test_names_of_a_graph_are_labels():
     assert as_topology(nx.path_graph(["bob", "ann"])).labels == ("bob", "ann")
 
 
-MIXING = load_topology("ring", n=6).weights
-
-
 @pytest.mark.parametrize(
     ("given", "error", "message"),
     [
@@ -67,8 +64,6 @@ MIXING = load_topology("ring", n=6).weights
         (RING * np.nan, TopologyError, "weight must be positive and finite, got nan"),
         (-RING, TopologyError, "weight must be positive and finite, got -1"),
         (np.zeros((3, 3)), TopologyError, "must be connected, got 3 components"),
-        (MIXING, InvalidArgumentError, r"sum to 1.*Topology\.from_graph"),
-        (MIXING.toarray(), InvalidArgumentError, "as mixing weights do"),
         (
             [(0, 1), (1, 2)],
             InvalidTypeError,

@@ -104,7 +104,6 @@ def test_a_diagonal_never_rounds_below_zero():
         ([[np.nan, 0, 0], [0, 1, 0], [0, 0, 1]], r"\[0, 0\].*finite, got nan"),
         ([[0.5, 0, 0.5], [0, 1, 0], [0.5, 0, 0.5]], r"\[0, 2\]: must be 0.*got 0\.5"),
         ([[0.5, 0.4, 0], [0.5, 0.2, 0.3], [0, 0.3, 0.7]], r"row 0 .*to 1, got 0\.9;"),
-        ([[0.5, 0.5, 0], [0.3, 0.4, 0.3], [0, 0.5, 0.5]], r"column 1 .*, got 1\.4"),
         ([[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]], "none between peers 0 and 2"),
         ([[1, 0], [0, 1]], r"shape \(3, 3\).*got \(2, 2\)"),
     ],
@@ -113,6 +112,12 @@ def test_a_matrix_of_ones_own_is_checked(matrix, message):
     for form in (np.array, lambda m: csr_array(np.array(m))):
         with pytest.raises(InvalidMixingMatrixError, match=message):
             Topology.from_graph(nx.path_graph(3), "user", matrix=form(matrix))
+
+
+def test_a_matrix_declared_doubly_stochastic_needs_its_column_sums():
+    matrix = np.array([[0.5, 0.5, 0], [0.3, 0.4, 0.3], [0, 0.5, 0.5]])
+    with pytest.raises(InvalidMixingMatrixError, match=r"column 1 .*, got 1\.4"):
+        Topology(graph=nx.path_graph(3), weights=matrix)
 
 
 def test_a_matrix_that_only_swaps_never_mixes():

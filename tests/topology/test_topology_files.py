@@ -364,7 +364,7 @@ BAD_GRAPHS = {
         "one graph, got 2",
     ),
     "nan gml": ("g.gml", GML.format(1, 'weight "NAN"'), "positive and finite, got"),
-    "zero gml": ("g.gml", GML.format(1, "weight 0"), "positive and finite, got 0"),
+    "negative gml": ("g.gml", GML.format(1, "weight -2"), "finite, got -2; correct"),
     "nan edge list": ("g.txt", "0 1 nan\n", "edge 0.1: weight must be .* got nan"),
     "text edge list": ("g.txt", "0 1 far\n", "edge 0.1: weight must be .* got 'far'"),
     "words": ("g.txt", "0 1\n0 1 2 3\n", "line 2: must be 'u v'.* got '0 1 2 3'"),
@@ -393,7 +393,6 @@ def test_a_graph_that_cannot_serve_is_refused_by_file_and_reason(write, case):
     [
         ("NaN", "double", "nan"),
         ("-1", "double", "-1"),
-        ("0", "int", "0"),
         ("inf", "double", "inf"),
         ("1e999", "double", "inf"),
         ("heavy", "string", "'heavy'"),
@@ -455,7 +454,7 @@ def test_xml_that_can_expand_or_reach_outside_is_refused(write, body, message):
     [
         ("g.gpickle", UnsafeFormatError, "got .gpickle, which can run code"),
         ("g.pkl", UnsafeFormatError, "which can run code"),
-        ("g.npz", UnsafeFormatError, "which can run code"),
+        ("g.joblib", UnsafeFormatError, "which can run code"),
         ("g.yaml", UnsupportedFormatError, "use TOML or JSON"),
         ("g.yml", UnsupportedFormatError, "use TOML or JSON"),
         ("g.paj", UnsupportedFormatError, "got '.paj'; save the graph as GraphML"),

@@ -1,4 +1,4 @@
-"""Graphs from adjacency matrices, given as arrays or as text tables.
+"""Graphs from adjacency matrices, given as arrays, array files or text tables.
 
 A nonzero entry (i, j) is an edge from i to j, and a symmetric matrix is an undirected
 graph. Entries other than one are kept as edge weights.
@@ -6,14 +6,19 @@ graph. Entries other than one are kept as edge weights.
 
 import itertools
 from collections.abc import Hashable, Sequence
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.sparse import coo_array, csr_array, issparse
+from scipy.sparse import coo_array, csc_array, csr_array, issparse
 
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.array_file import read_arrays
 from dfl_unlearn._core.run_size_limits import DENSE_PEERS, check_limit
 from dfl_unlearn.errors import (
+    DflUnlearnError,
+    InputFileError,
     InvalidArgumentError,
     InvalidTypeError,
     TopologyError,
@@ -21,6 +26,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
 from dfl_unlearn.topology.readers.node_name_order import is_number
 from dfl_unlearn.topology.readers.text_table import BLANKS, TextTable, reject_line
+from dfl_unlearn.topology.rounding import sums_to_one
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
 Matrix: TypeAlias = Any  # a NumPy array or a SciPy sparse array or matrix
@@ -43,19 +49,14 @@ def edges_from_matrix(
             f"{tuple(matrix.shape)}{hint if matrix.shape[1] in (2, 3) else ''}"
         )
     check_graph_size(n, 0, source=where)
-    entries = csr_array(matrix)
+    native = matrix.dtype.isnative and matrix.dtype != np.float16  # as SciPy needs
+    entries = csr_array(matrix if native else matrix.astype(np.float64))
     if issparse(matrix):
         entries = entries.copy()
         entries.sum_duplicates()
     entries.eliminate_zeros()
     check_graph_size(n, entries.nnz / 2, source=where)
     values = entries.data
-    if values.dtype.kind == "f" and _looks_like_mixing_matrix(entries):
-        raise InvalidArgumentError(
-            f"{where}: must be an adjacency matrix, got one whose rows and columns sum "
-            "to 1, as mixing weights do; use Topology.from_graph(graph, 'user', "
-            "matrix=...) for these, or set the diagonal to 0"
-        )
     places = coo_array(entries)
     tails, heads = (axis.astype(np.int64) for axis in places.coords)
     weighted = bool((values != 1).any())
@@ -67,20 +68,42 @@ def edges_from_matrix(
         if weighted
         else None,
         directed=bool((entries != entries.T).nnz),
+        matrix=entries,
     )
     return links if links.directed else links.select_edges(tails <= heads)
 
 
-def _looks_like_mixing_matrix(entries: csr_array) -> bool:
-    if not entries.shape[0] or not entries.diagonal().any() or (entries.data < 0).any():
-        return False
-    sums = np.concatenate([entries.sum(axis=0), entries.sum(axis=1)])
-    return bool(np.all(np.abs(sums - 1.0) < 1e-6) and (entries.data < 1.0).any())
+def read_array_file(path: Path, where: str, max_bytes: int) -> EdgeArrays:
+    """Read one dense matrix, or a sparse one written by ``scipy.sparse.save_npz``."""
+    arrays = read_arrays(path, max_load_bytes=max_bytes, any_plain_type=True)
+    if len(arrays) == 1:
+        return edges_from_matrix(arrays.popitem()[1], where)
+    try:
+        form, shape = arrays["format"].astype(str).item(), arrays["shape"].tolist()
+        check_graph_size(max(map(int, shape)), 0, source=where)
+        if form == "coo":
+            places = arrays["row"], arrays["col"]
+            matrix = coo_array((arrays["data"], places), shape=tuple(shape))
+        else:
+            parts = arrays["data"], arrays["indices"], arrays["indptr"]
+            matrix = {"csr": csr_array, "csc": csc_array}[form](parts, tuple(shape))
+            matrix.check_format(full_check=True)  # SciPy trusts the indices
+    except DflUnlearnError:
+        raise
+    except (LookupError, OverflowError, TypeError, ValueError) as error:
+        raise InputFileError(
+            f"{where}: must hold one matrix, dense or in CSR, CSC or COO form, got the "
+            f"arrays {validate.safe_repr(sorted(arrays))}; write it with numpy.save, "
+            "or with scipy.sparse.save_npz(path, matrix.tocsr())"
+        ) from error
+    return edges_from_matrix(matrix, where)
 
 
 def try_parse_matrix(table: TextTable, where: str) -> EdgeArrays | None:
     """Parse a table as an adjacency matrix, with optional names; None if not one."""
     width, height = len(table.columns), len(table.lines)
+    if width == height <= 3 and (weights := _small_mixing_matrix(table)) is not None:
+        return edges_from_matrix(weights, where)
     if width < 3 or height not in (width, width + 1):
         return None
     if table.separator == BLANKS and table.widths[1:].min() < width:
@@ -122,6 +145,15 @@ def try_parse_matrix(table: TextTable, where: str) -> EdgeArrays | None:
             )
         return None
     return edges_from_matrix(values, where, names)
+
+
+def _small_mixing_matrix(table: TextTable) -> NDArray[np.float64] | None:
+    """Return a stochastic matrix whose fractions an edge list would take for names."""
+    values = _parse_numeric_cells(table.columns, comma=table.separator in ";\t")
+    if values is None or not ((values >= 0) & (values <= 1)).all():
+        return None
+    stochastic = any(sums_to_one(csr_array(values), axis) for axis in (0, 1))
+    return values if stochastic and (values[:, :2] % 1).any() else None
 
 
 def _are_distinct_names(texts: list[str]) -> bool:

@@ -17,10 +17,12 @@ from typing import Any
 import networkx as nx
 import numpy as np
 from numpy.typing import NDArray
-from scipy.sparse import coo_array, csgraph
+from scipy.sparse import coo_array, csgraph, csr_array
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import TopologyError
+from dfl_unlearn.topology.mixing import SELF_WEIGHT
+from dfl_unlearn.topology.rounding import NOISE
 
 Attributes = dict[str, Any]
 
@@ -37,6 +39,7 @@ class EdgeArrays:
         vertices: Attributes of each vertex, or None if there are none.
         lines: Line number of each edge in its file, shape ``(E,)``, or None.
         directed: Whether the edges are directed.
+        matrix: The matrix from which the edges were read, or None.
     """
 
     names: Sequence[Hashable]
@@ -46,6 +49,7 @@ class EdgeArrays:
     vertices: list[Attributes] | None = None
     lines: NDArray[np.int64] | None = None
     directed: bool = False
+    matrix: csr_array | None = None
 
     @property
     def n(self) -> int:
@@ -113,7 +117,7 @@ def edges_from_networkx(graph: nx.Graph) -> EdgeArrays:
 
 
 def check_weights(links: EdgeArrays, source: str) -> None:
-    """Reject any ``weight`` attribute that is not a positive finite number."""
+    """Reject any ``weight`` attribute that is not a non-negative finite number."""
     for link, attributes in enumerate(links.attributes or ()):
         if "weight" in attributes:
             weight = attributes["weight"]
@@ -124,29 +128,33 @@ def check_weights(links: EdgeArrays, source: str) -> None:
 
 
 def check_weight(weight: object, edge: str, source: str) -> None:
-    """Reject a weight that is not a positive finite number."""
+    """Reject a weight that is not a non-negative finite number, up to rounding."""
     good = isinstance(weight, numbers.Real) and not isinstance(weight, bool)
     value = float(weight) if isinstance(weight, numbers.Real) else math.nan
-    if not good or not (math.isfinite(value) and value > 0):
+    if not good or not (math.isfinite(value) and value >= -NOISE):
         shown = f"{value:g}" if good else validate.safe_repr(weight)
         raise TopologyError(
-            f"{source}: edge {edge}: weight must be positive and finite, got {shown}"
+            f"{source}: edge {edge}: weight must be positive and finite, got "
+            f"{shown}; correct it, set it to 0, or remove the edge"
         )
 
 
-def drop_self_loops(links: EdgeArrays, source: str, *, strict: bool) -> EdgeArrays:
-    """Drop self-loops with a warning, or reject them if ``strict``."""
+def drop_self_loops(links: EdgeArrays) -> EdgeArrays:
+    """Drop self-loops; their weights become the vertex attribute ``self_weight``."""
     loops = links.tails == links.heads
-    count = int(loops.sum())
-    if not count:
-        return links
-    if strict:
-        raise TopologyError(f"{source}: must have no self-loops, got {count}")
-    warn_ambiguous_input(
-        f"{source}: dropped {count} self-loop{'s' if count > 1 else ''}; the mixing "
-        "rule sets a peer's self-weight"
-    )
-    return links.select_edges(~loops)
+    # A matrix states every self-weight, also those that are zero.
+    own: dict[int, Any] = {}
+    if links.attributes is not None:
+        own = {} if links.matrix is None else dict.fromkeys(range(links.n), 0.0)
+        for link in np.flatnonzero(loops).tolist():
+            vertex, attributes = int(links.tails[link]), links.attributes[link]
+            own[vertex] = own.get(vertex, 0.0) + float(attributes.get("weight", 1))
+    if own:
+        vertices = list(links.vertices or [{}] * links.n)
+        for vertex, weight in own.items():
+            vertices[vertex] = {**vertices[vertex], SELF_WEIGHT: weight}
+        links = replace(links, vertices=vertices)
+    return links.select_edges(~loops) if loops.any() else links
 
 
 def drop_directions(

@@ -28,6 +28,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.topology.peer_order import order_by_file, order_by_name, to_single_line
 from dfl_unlearn.topology.readers.adjacency_list import read_adjacency_list, read_metis
+from dfl_unlearn.topology.readers.adjacency_matrix import read_array_file
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, edges_from_networkx
 from dfl_unlearn.topology.readers.edge_list import read_edge_list
 from dfl_unlearn.topology.readers.gml import read_gml
@@ -38,19 +39,21 @@ from dfl_unlearn.topology.simple_graph import build_simple_graph, validate_order
 
 MAX_BYTES = 256 * 2**20
 
-_CODE = {".gpickle", ".joblib", ".npy", ".npz", ".pickle", ".pkl", ".pt", ".pth"}
+_CODE = {".gpickle", ".joblib", ".pickle", ".pkl", ".pt", ".pth"}
+_ARRAYS = (".npy", ".npz")
 # Signatures of other formats in a file with an edge-list extension.
 _BEGINNINGS = (
     (re.compile(r"\s*<[\s\S]{0,2000}?\bgraphml\b"), ".graphml"),
     (re.compile(r"\s*<[\s\S]{0,2000}?\bgexf\b"), ".gexf"),
     (re.compile(r"\s*(?:(?:Creator|Version|#)[^\n]*\n\s*)*graph\s*\["), ".gml"),
-    (re.compile(r"\s*\*(?:vertices|network)\b", re.IGNORECASE), ".net"),
+    (re.compile(r"\s*\*(?:vertices|network|description)\b", re.IGNORECASE), ".net"),
     (re.compile(r"%%MatrixMarket\b", re.IGNORECASE), ".mtx"),
 )
 
 
 def read_graph(
     path: Path,
+    mixing: str | None = None,
     *,
     directed: bool = False,
     make_undirected: bool = False,
@@ -68,7 +71,10 @@ def read_graph(
             (``.adjlist``), or a text file (``.edges``, ``.edgelist``, ``.txt``,
             ``.csv``, ``.tsv``, ``.dat``) with ``u v [weight]`` on each line, an
             adjacency matrix, or a contact trace, whose times are merged. Each may be
-            compressed with gzip (``.gz``).
+            compressed with gzip (``.gz``). A matrix may also be a ``.npy`` file, or
+            an ``.npz`` file of NumPy or SciPy.
+        mixing: The mixing rule that will be applied. For ``user``, self-loops are
+            self-weights, and a matrix is W: entry (i, j) is the arc j -> i.
         directed: Keep the directions of a directed file. An edge list is read as
             directed only if this or ``make_undirected`` is set.
         make_undirected: Drop the directions of a directed file. Without either, every
@@ -107,16 +113,23 @@ def read_graph(
             f"{where}: must be a graph or a preset, got YAML; use TOML or JSON for "
             "configuration, TOML for presets and GraphML for graphs"
         )
-    if kind not in _READERS and kind not in _TEXTS:
+    if kind not in (kinds := sorted([*_READERS, *_TEXTS, *_ARRAYS])):
         raise UnsupportedFormatError(
-            f"{where}: must end in one of {', '.join(sorted([*_READERS, *_TEXTS]))} "
+            f"{where}: must end in one of {', '.join(kinds)} "
             f"or .toml, got {validate.safe_repr(kind)}; save the graph as GraphML, or "
             "rename an edge list to .edges"
         )
-    data = read_file(path, where, max_bytes)
-    links = _read_by_format(
-        kind, data, where, order=order, arcs=directed or make_undirected
-    )
+    if kind in _ARRAYS:
+        links = read_array_file(path, where, max_bytes)
+    else:
+        data = read_file(path, where, max_bytes)
+        # Other rules read a text with this comment as an edge list, whose arcs would
+        # give the transpose of W.
+        if mixing == "user" and re.match(rb"(?i)\W*%\s*MatrixMarket", data[:99]):
+            kind = ".mtx"
+        links = _read_by_format(
+            kind, data, where, order=order, arcs=directed or make_undirected
+        )
     plain, names = build_simple_graph(
         links,
         order_by_name(links.names, where, texts=True)
@@ -128,6 +141,9 @@ def read_graph(
         merge_parallel=merge_parallel,
         largest_component=largest_component,
         source=where,
+        mixing=mixing,
+        remedy="pass mixing='user' to load_topology, or set topology.mixing=user in "
+        "an experiment",
     )
     labels = _node_labels(plain, where)
     return plain, normalize_names(names if labels is None else labels, where)

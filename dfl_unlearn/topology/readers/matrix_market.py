@@ -23,14 +23,15 @@ from dfl_unlearn.topology.readers.node_name_order import is_count
 from dfl_unlearn.topology.simple_graph import check_graph_size
 
 _HEAD = re.compile(
-    r"%%MatrixMarket\s+matrix\s+(coordinate|array)\s+(\w+)\s+([\w-]+)", re.IGNORECASE
+    r"\s*%+\s*MatrixMarket\s+matrix\s+(coordinate|array)\s+(\w+)\s+([\w-]+)",
+    re.IGNORECASE,
 )
 
 
 def read_matrix_market(text: str, where: str) -> EdgeArrays:
     """Parse a Matrix Market file; vertices are named ``1 .. N``, as in the file."""
     head = _HEAD.match(text)
-    lines = [line for line in text.splitlines() if line.strip() and line[0] != "%"]
+    lines = [line for line in text.splitlines() if line.lstrip()[:1] not in "%"]
     sizes = lines[0].split() if lines else []
     if head is None:
         _raise_format_error(where, text[:60])

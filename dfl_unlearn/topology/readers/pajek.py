@@ -45,6 +45,8 @@ def read_pajek(text: str, where: str) -> EdgeArrays:
         words = [quoted or word for quoted, word in _WORD.findall(line)]
         if not words or line.lstrip().startswith("%"):
             continue
+        if words[0].lower() == "*description":  # a comment, which ends no section
+            continue
         if words[0].startswith("*"):
             section, row = words[0][1:].lower(), 0
             if section == "vertices" and not labels:

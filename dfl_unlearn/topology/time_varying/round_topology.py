@@ -13,10 +13,12 @@ from dfl_unlearn.errors import InvalidTypeError, UnknownPeerError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import (
     Stochastic,
+    has_fractional_weights,
     metropolis_hastings,
     out_degree,
     stochastic_kind,
 )
+from dfl_unlearn.topology.readers.edge_arrays import warn_ambiguous_input
 
 Pairs: TypeAlias = NDArray[np.int64]
 Network: TypeAlias = Topology | nx.Graph | Iterable[tuple[int, int]] | NDArray[Any]
@@ -24,6 +26,12 @@ Network: TypeAlias = Topology | nx.Graph | Iterable[tuple[int, int]] | NDArray[A
 
 def as_edge_array(given: Any, n: int, where: str) -> Pairs:
     """Return the edges of a graph or a list, shape ``(E, 2)``, without self-loops."""
+    if isinstance(given, nx.Graph) and has_fractional_weights(given):
+        warn_ambiguous_input(
+            "schedule: the edge weights of a round's graph are ignored; to mix by "
+            "them, give Topology.from_graph(graph, 'user'), or if it is disconnected "
+            "Topology(graph=graph_without_self_loops, weights=matrix, connected=False)"
+        )
     try:
         links = given.edges() if isinstance(given, nx.Graph) else given
         pairs = links if isinstance(links, np.ndarray) else np.array(list(links))
