@@ -11,6 +11,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData, count_matching_peer_names
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.trainers.least_squares import LeastSquares
+from dfl_unlearn.engine.trainers.push_sum import PushSum
 from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.models.as_model import treats_labels_as_classes
 from dfl_unlearn.models.flat import FlatModel
@@ -119,6 +120,12 @@ def check_topology_schedule(config: SimulationConfig, topology: Topology) -> Non
     if isinstance(schedule, ListedNetworks):
         schedule.check_training(config.rounds)
     schedule.at(0)
+    fixed = config.schedule is None
+    if fixed and isinstance(trainer, PushSum) and topology.stochastic == "row":
+        _log.warning(
+            "trainer: the given weights are ignored and replaced by out-degree ones, "
+            "as push-sum needs columns that sum to 1; use trainer=DSgd() to mix by them"
+        )
     solves = isinstance(trainer, LeastSquares)
     if solves or hasattr(trainer, "network") or trainer.form == "events":
         return  # these trainers do not use the mixing matrix

@@ -12,6 +12,7 @@ import torch
 from typer.testing import CliRunner
 
 from dfl_unlearn import (
+    DSgd,
     FaultPlan,
     ForgetRequest,
     LocalSteps,
@@ -281,6 +282,14 @@ def test_training_equals_a_loop_that_multiplies_by_the_matrix(case):
         sums, mass = matrix @ (sums - 0.1 * rows.grad), matrix @ mass
     found = trained(weights, 6, **settings).state.params
     torch.testing.assert_close(found, sums / mass, rtol=0, atol=1e-12)
+
+
+def test_push_sum_says_when_it_replaces_the_weights(caplog):
+    trained(ROWS, trainer=DSgd())
+    trained(ROWS.T, trainer=PushSum())
+    assert "ignored" not in caplog.text
+    trained(ROWS, trainer=PushSum())
+    assert caplog.text.count("use trainer=DSgd()") == 1
 
 
 @pytest.mark.parametrize("weights", [SYMMETRIC, ROWS])
