@@ -5,6 +5,7 @@ constants such as class weights, and losses that need float labels.
 """
 
 import copy
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +26,8 @@ from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 KnownLoss = Literal["cross-entropy", "binary-logistic", "squared-error"]
+
+_log = logging.getLogger(__name__)
 
 # Losses whose targets are floats in the shape of the outputs.
 _OF_NUMBERS = (
@@ -54,6 +57,11 @@ def resolve_loss(loss: KnownLoss | Loss) -> "tuple[LossName, CustomLoss | None]"
         raise InvalidTypeError(
             f"loss: must be a function or an instance, got the class {loss.__name__}; "
             f"write {loss.__name__}()"
+        )
+    if isinstance(loss, nn.Module) and any(p.requires_grad for p in loss.parameters()):
+        _log.warning(
+            "loss: has parameters, which stay as they are; to train them, move them "
+            "into the module"
         )
     name = _builtin_loss_name(loss)
     return ("custom", CustomLoss(loss)) if name is None else (name, None)

@@ -360,8 +360,16 @@ def _watching_buffers(model: "FlatModel") -> Iterator[dict[str, Tensor]]:
 
 def _note_updated_buffers(model: "FlatModel", updated: dict[str, Tensor]) -> None:
     """Void the guarantees of a model whose buffers remember the samples it ran on."""
-    if updated:
-        model.condition = model._constants = updated_buffers_assumption(list(updated))
+    if not updated:
+        return
+    assumption = updated_buffers_assumption(list(updated))
+    if model.condition != assumption:
+        _log.warning(
+            "model: changes its buffers %s when it runs, but they are neither averaged "
+            "nor stored; use torch's batch normalization for running statistics",
+            assumption.value,
+        )
+    model.condition = model._constants = assumption
 
 
 @contextmanager
