@@ -1,6 +1,7 @@
 """Conversion of custom learning-rate schedules to serializable tables."""
 
 import copy
+import logging
 import warnings
 from collections.abc import Callable, Iterator
 
@@ -12,6 +13,8 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 Schedule = Callable[[int], float] | LRScheduler
 
+_LOG = logging.getLogger(__name__)
+_RATES = ("params", "param_names", "lr", "initial_lr", "max_lr", "min_lr", "swa_lr")
 _LEAST = 1e-12  # replaces the factor 0, since rate 0 marks a peer without samples
 
 
@@ -45,7 +48,7 @@ def _scheduler_learning_rates(scheduler: LRScheduler, rounds: int) -> Iterator[f
             "schedule: must depend only on the round, got ReduceLROnPlateau; use "
             "another one, or SimulationConfig(patience=...) to stop on a plateau"
         )
-    scheduler = copy.deepcopy(scheduler)
+    scheduler, settings = copy.deepcopy(scheduler), dict[str, set[str]]()
     for t in range(rounds):
         try:
             with warnings.catch_warnings():
@@ -63,7 +66,20 @@ def _scheduler_learning_rates(scheduler: LRScheduler, rounds: int) -> Iterator[f
                 f"schedule: must give all parameters one rate, got {sorted(found)} in "
                 f"round {t}; make it for an optimizer with one group of parameters"
             )
+        for group in scheduler.optimizer.param_groups:
+            for name in group.keys() - _RATES:
+                settings.setdefault(name, set()).add(repr(group[name]))
         yield found.pop()
+    varying = sorted(name for name, values in settings.items() if len(values) > 1)
+    if varying or getattr(scheduler, "cycle_momentum", False):
+        _LOG.warning(
+            "schedule: only the learning rates of %s are used, but it also sets %s by "
+            "round or by group of parameters, so training differs from PyTorch's; make "
+            "it for an optimizer with one group, give OneCycleLR and CyclicLR "
+            "cycle_momentum=False, and set constant values in LocalSteps",
+            type(scheduler).__name__,
+            " and ".join(varying) or "the momentum",
+        )
 
 
 def check_lr_schedule_pairs(steps: object) -> None:
