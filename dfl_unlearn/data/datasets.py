@@ -19,6 +19,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES, check_limit
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.search_path_and_subsets import random_subset_indices
+from dfl_unlearn.data.input_layout import InputLayout
 from dfl_unlearn.data.labels import Value, encode_labels
 from dfl_unlearn.data.source_records import Index, SourceRecords
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
@@ -59,6 +60,8 @@ class Dataset:
         preprocessing: How a table's rows became inputs; None for other sources.
         records: The samples' positions in the source, and their ids. By default, the
             training set is the source.
+        layout: How the inputs of a sample are joined if it has several, else None.
+        reduced_from: The former layout of data that were reduced to one input.
     """
 
     train: TensorBatch
@@ -80,6 +83,8 @@ class Dataset:
     held_out: NDArray[np.bool_] | None = None
     preprocessing: TablePreprocessing | None = None
     records: SourceRecords | None = None
+    layout: InputLayout | None = None
+    reduced_from: InputLayout | None = None
 
     def __post_init__(self) -> None:
         """Check the types, number the classes from 0, and compute the hash."""
@@ -128,6 +133,7 @@ class Dataset:
             num_classes=options.pop("num_classes", None),
             classes=options.pop("classes", None),
             dtype=None,
+            bounded=bool(options.get("feature_bound") or options.get("norm_bound")),
         )
         return cls(
             train=found.store,
@@ -135,6 +141,7 @@ class Dataset:
             num_classes=found.num_classes,
             classes=found.classes,
             labels_counted=found.labels_counted,
+            layout=found.layout,
             name=name,
             **{"source": "rows of your own", "condition": found.condition, **options},
         )

@@ -15,7 +15,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.class_names import join_by_class_name
-from dfl_unlearn.data.formats.dataset_items import label_keys
+from dfl_unlearn.data.formats.dataset_items import input_parts, label_keys
+from dfl_unlearn.data.formats.input_parts import join_inputs
 from dfl_unlearn.data.formats.padding import padded_length_assumption
 from dfl_unlearn.data.formats.tensor_conversion import (
     RawSamples,
@@ -25,6 +26,7 @@ from dfl_unlearn.data.formats.tensor_conversion import (
     is_dataset,
     samples_to_tensors,
 )
+from dfl_unlearn.data.input_layout import InputLayout
 from dfl_unlearn.data.labels import Value, encode_labels
 from dfl_unlearn.data.partition import warn_of_empty_peers
 from dfl_unlearn.data.source_records import ELSEWHERE, Index, SourceRecords
@@ -49,6 +51,7 @@ class AssembledData:
     test_owner: NDArray[np.int64] | None
     condition: Assumption | None
     records: SourceRecords
+    layout: InputLayout | None
 
 
 def assemble_peer_data(
@@ -59,10 +62,12 @@ def assemble_peer_data(
     num_classes: int | None,
     classes: Sequence[Any] | None,
     dtype: torch.dtype | None,
+    bounded: bool = False,
 ) -> AssembledData:
     """Build the fields of ``PeerData`` from user-supplied samples.
 
-    The arguments are those of ``PeerData.from_tensors``.
+    The arguments are those of ``PeerData.from_tensors``. ``bounded`` says that a public
+    bound is stated, which for dict items is that of their main input.
     """
     peers, test, tests = map(_leaf_users, (peers, test, tests))
     # Any other object with numbered items may be a list of peers.
@@ -99,13 +104,26 @@ def assemble_peer_data(
     parts = _read_parts(places, [*given, *common, *own], dtype)
     for note in dict.fromkeys(part.note for part in parts if part.note):
         _LOG.warning("data: %s", note)
-    lengths = [part.inputs.shape[1:] for part in parts]
+    if bounded and any(part.main for part in parts):
+        _LOG.warning(
+            "data: with feature_bound or norm_bound, the model never sees the masks of "
+            "dict items; give pairs (dict of inputs, label) and a bound on all inputs"
+        )
+        parts = [replace(part, parts={}) if part.main else part for part in parts]
+    tested_shapes = _input_shapes(parts[count])
+    parts, layout = join_inputs(places, parts, dtype)
     parts = align_parts(places, parts, count)
     condition: Assumption | None = None
-    shape = parts[0].inputs.shape[1:]
+    shapes: dict[Any, torch.Size] = {None: parts[0].inputs.shape[1:]}
+    if layout is not None:
+        shapes = {part.name: torch.Size(part.shape) for part in layout.parts}
     # A length that the shared test set reaches does not depend on the peers.
-    if any(part.padded for part in parts) and not (common and lengths[count] == shape):
-        condition = padded_length_assumption(shape)
+    reached = common and shapes.items() <= tested_shapes.items()
+    if any(part.padded for part in parts) and not reached:
+        longest = max(shapes.values(), key=torch.Size.numel)
+        condition = padded_length_assumption(
+            shapes.get(layout and layout.main, longest)
+        )
     if classes is not None:
         validate.of_type((list, tuple, range, np.ndarray), classes=classes)
     labels, named, joined = join_by_class_name(
@@ -146,7 +164,14 @@ def assemble_peer_data(
         test_owner=test_owner,
         condition=condition,
         records=records,
+        layout=layout,
     )
+
+
+def _input_shapes(samples: RawSamples) -> dict[Any, torch.Size]:
+    """Return the shape of each part of a sample, and under None that of the input."""
+    named = (None, samples), *samples.parts.items()
+    return {name: part.inputs.shape[1:] for name, part in named}
 
 
 def _source_records(
@@ -244,11 +269,20 @@ def _is_per_peer_list(test: Any) -> bool:
         or (
             isinstance(each, tuple | list)
             and len(each) == 2
-            and (is_dataframe_or_series(each[0]) or getattr(each[0], "ndim", 0) >= 2)
             and _length(each[1]) is not None  # or an image with its label
+            and _holds_many_inputs(each[0], len(each[1]))
         )
         for each in test
     )
+
+
+def _holds_many_inputs(inputs: Any, count: int) -> bool:
+    """Return whether an object may be the inputs of ``count`` samples."""
+    if parts := input_parts(inputs, None, None).values():
+        return all(_length(part) == count for part in parts) and any(
+            not count or _length(next(iter(part))) is not None for part in parts
+        )
+    return is_dataframe_or_series(inputs) or getattr(inputs, "ndim", 0) >= 2
 
 
 def _has_rows(columns: Mapping[Any, Any]) -> bool:

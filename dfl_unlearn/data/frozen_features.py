@@ -41,6 +41,7 @@ from dfl_unlearn.data.extractors.pretraining_assumptions import (
     assumption_from_user_statement,
 )
 from dfl_unlearn.data.extractors.random_features import random_fourier_map
+from dfl_unlearn.data.input_layout import require_one_input
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import InvalidTypeError
 
@@ -112,6 +113,7 @@ def random_features(
     """
     validate.of_type(PeerData, data=data)
     validate.integer(width=width, at_least=1)
+    data = require_one_input(data, "an extractor")
     inputs = math.prod(data.store.inputs.shape[1:])
     scale = math.sqrt(inputs) if scale is None else scale
     validate.number(scale=scale, above=0)
@@ -137,6 +139,7 @@ def _replace_inputs(
     feature_bound: float | None,
 ) -> PeerData:
     """Apply an extractor to the training and test sets and record its assumption."""
+    data = require_one_input(data, "an extractor")
     own, former, condition = data.own_tests, data.extractor, data.condition
     # The assumption about an earlier extractor still applies to derived features.
     doubt = former if former is not None and former.source == "assumed" else None

@@ -10,10 +10,12 @@ import torch
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.class_names import labels_in_classes
+from dfl_unlearn.data.formats.input_parts import inputs_in_layout, join_inputs
 from dfl_unlearn.data.formats.tensor_conversion import (
     is_dataframe_or_series,
     samples_to_tensors,
 )
+from dfl_unlearn.data.input_layout import reject_inexact
 from dfl_unlearn.data.labels import encode_labels, is_erased
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import Index, Texts, by_position, id_text
@@ -121,6 +123,21 @@ def encode_samples(data: PeerData, samples: Any) -> TensorBatch:
                 "as TensorBatch(inputs, labels)"
             )
         inputs = raw.inputs
+        layout = data.layout
+        if data.extractor is None and data.reduced_from and 0 in raw.parts:
+            layout = data.reduced_from if data.reduced_from.positional else None
+        if raw.parts and layout and (layout.positional or not raw.ambiguous):
+            inputs = inputs_in_layout("samples", raw, layout)
+            large = layout.inexact_parts(inputs) - layout.inexact_parts(like.inputs)
+            reject_inexact("samples", large)
+        elif raw.parts and raw.main is None:
+            (raw,), layout = join_inputs(["samples"], [raw], None)
+            if layout and not layout.positional:
+                raise DataError(
+                    "samples: must have one input like the other peers', got the "
+                    f"inputs {layout}; give (inputs, labels) with one tensor of inputs"
+                )
+            inputs = raw.inputs
         if table is not None and labels.is_floating_point():
             labels = table.standardized(labels, table.labels)
     if like.inputs.is_floating_point() and inputs.dtype != torch.uint8:

@@ -29,6 +29,7 @@ from dfl_unlearn.data.fitted_transform import FittedTransform
 from dfl_unlearn.data.formats.document_bytes_and_dates import earliest_date
 from dfl_unlearn.data.formats.tensor_conversion import Rows
 from dfl_unlearn.data.from_peer_arrays import assemble_peer_data
+from dfl_unlearn.data.input_layout import InputLayout
 from dfl_unlearn.data.labels import (
     Value,
     are_names,
@@ -119,6 +120,8 @@ class PeerData:
         records: The source that ``origin`` refers to; see also ``ids``.
         test_dropped: Mask of the test samples of forgotten records, in the order of
             ``test_owner``, or None. They stay in the test set until the run is erased.
+        layout: How the inputs of a sample are joined if it has several, else None.
+        reduced_from: The former layout of data that were reduced to one input.
 
     Example:
         >>> import torch
@@ -158,6 +161,8 @@ class PeerData:
     preprocessing: TablePreprocessing | None = None
     records: SourceRecords | None = None
     test_dropped: NDArray[np.bool_] | None = None
+    layout: InputLayout | None = None
+    reduced_from: InputLayout | None = None
 
     def __post_init__(self) -> None:
         """Validate the layout of the store and every sample."""
@@ -266,6 +271,8 @@ class PeerData:
             held_out=dataset.held_out,
             preprocessing=dataset.preprocessing,
             records=records,
+            layout=dataset.layout,
+            reduced_from=dataset.reduced_from,
         )
 
     @classmethod
@@ -292,7 +299,8 @@ class PeerData:
                 be a mapping from peer names to these. Integer and string labels are
                 classes; floating-point labels are regression targets. Labels ``(n_i,
                 K)`` are K binary classes if all are 0 or 1, else K targets. A peer
-                without samples only relays.
+                without samples only relays. Inputs may be a tuple or a dict of arrays,
+                which a module gets as ``module(*inputs)`` or ``module(**inputs)``.
             test: The shared test set, in the same format. None concatenates ``tests``.
             tests: One local test set per peer.
             num_classes: Number of classes; None infers it from the labels. State it if
@@ -319,7 +327,13 @@ class PeerData:
         if dtype is not None:
             validate.one_of((torch.float32, torch.float64), dtype=dtype)
         found = assemble_peer_data(
-            peers, test, tests, num_classes=num_classes, classes=classes, dtype=dtype
+            peers,
+            test,
+            tests,
+            num_classes=num_classes,
+            classes=classes,
+            dtype=dtype,
+            bounded=bool(feature_bound or norm_bound),
         )
         return cls(
             **vars(found) | {"condition": condition or found.condition},
@@ -843,6 +857,8 @@ class PeerData:
         if self.extractor is not None:  # its assumption is part of the identity
             known = self.extractor
             digest.update(f"|{known.value}|{known.source}|{known.state}".encode())
+        if self.layout is not None:
+            digest.update(f"|{self.layout}|".encode())
         if (ids := self.ids) is not None:
             digest.update(json.dumps(ids[self.keep].tolist()).encode())
         return digest.hexdigest()

@@ -21,6 +21,7 @@ from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.data.backdoor_trigger import Backdoor, Trigger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.input_layout import require_one_input
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.rng import RngTree
 
@@ -134,6 +135,7 @@ def backdoored(
             f"{'texts' if data.texts else 'features'}; plant it in images, and call "
             "with_features afterwards"
         )
+    data = require_one_input(data, "a backdoor trigger", images=True)
     _require_classification(data)
     validate.integer(target=target, at_least=0, at_most=data.num_classes - 1)
     peer = _peer_to_poison(data, peer)

@@ -283,7 +283,9 @@ def _assemble(
     if isinstance(source, Dataset):
         shared = ("name", "feature_bound", "norm_bound", "condition", "texts", "oldest")
         build: Callable[..., PeerData] = PeerData
-        fields = {name: getattr(source, name) for name in shared}
+        fields = {
+            name: getattr(source, name) for name in (*shared, "layout", "reduced_from")
+        }
     else:
         build, fields = partial(replace, source), {}
     counted = encoding.labels_counted

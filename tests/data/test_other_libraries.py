@@ -210,11 +210,11 @@ def test_users_with_x_and_y_are_read_in_every_position():
         assert PeerData.from_tensors(users, test=test).fingerprint() == shared
 
 
-def test_inputs_of_several_shapes_are_joined(caplog):
+def test_inputs_of_several_shapes_are_joined():
     items = [((torch.arange(3) + k, torch.tensor(7 * k)), k) for k in (0, 1, 1)]
     data = PeerData.from_datasets([DataLoader(items, 2)], test=items)
     assert data.store.inputs[:2].tolist() == [[0, 1, 2, 0], [1, 2, 3, 7]]
-    assert "SeveralInputs(module, (3,), ())" in caplog.text
+    assert str(data.layout) == "0 (3,) int64, 1 () int64"
 
 
 # --- loaders -------------------------------------------------------------------------

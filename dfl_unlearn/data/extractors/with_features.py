@@ -34,6 +34,7 @@ from dfl_unlearn.data.extractors.torch_modules import (
 )
 from dfl_unlearn.data.fitted_transform import FittedTransform, inputs_digest
 from dfl_unlearn.data.formats.document_bytes_and_dates import texts_to_padded_bytes
+from dfl_unlearn.data.input_layout import require_one_input
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_row_positions import with_checksums
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
@@ -78,6 +79,7 @@ def replace_with_features(
             f"data: must hold the raw inputs, got features of {data.extractor.value}; "
             "call with_features only once"
         )
+    data = require_one_input(data, "an extractor")
     options.torch_device()
     centre = _inputs_for_centring(data, options, public)
     if centre is not None:

@@ -13,7 +13,8 @@ yield.
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 import numpy as np
@@ -30,13 +31,14 @@ from dfl_unlearn.data.class_names import Sources, label_sources
 from dfl_unlearn.data.formats.dataloader_indices import loader_indices
 from dfl_unlearn.data.formats.dataset_items import (
     ItemKeys,
+    input_parts,
     input_to_array,
     label_keys,
-    part_shapes,
     split_item,
 )
 from dfl_unlearn.data.formats.padding import CollatedItem, fits_into
 from dfl_unlearn.data.formats.torchvision_bulk import read_images_in_bulk
+from dfl_unlearn.data.input_layout import Name
 from dfl_unlearn.data.labels import Labels
 from dfl_unlearn.errors import DataError, ResourceError
 
@@ -52,7 +54,7 @@ class Indexed(Protocol):
 
 
 Rows = (
-    tuple[Tensor | ArrayLike, Tensor | ArrayLike]
+    tuple[Tensor | ArrayLike | Mapping[str, Any] | tuple[Any, ...], Tensor | ArrayLike]
     | TensorBatch
     | Dataset[Any]
     | DataLoader[Any]
@@ -84,6 +86,13 @@ class RawSamples:
         note: A choice that was made in reading, of which the user must be told.
         dataset: The dataset that was read, without the subsets and loader around it.
         origin: The samples' indices in that dataset; None if all were read in order.
+        pad: The collate function's padding, if some inputs needed it.
+        parts: The inputs of samples that have several, each in its own dtype, until
+            ``formats.input_parts`` joins them. ``inputs`` holds the main one, or zeros.
+        main: As in ``InputLayout``.
+        reducible: As in ``InputLayout``.
+        ambiguous: Whether the parts may instead be samples, as in ``inputs``: a tuple
+            of k arrays with k rows. Other sets decide.
     """
 
     inputs: Tensor
@@ -95,6 +104,11 @@ class RawSamples:
     note: str = ""
     dataset: Any = None
     origin: NDArray[np.int64] | None = None
+    pad: Callable[[Tensor, torch.Size], Tensor] | None = None
+    parts: Mapping[Name, "RawSamples"] = field(default_factory=dict)
+    main: str | None = None
+    reducible: bool = False
+    ambiguous: bool = False
 
     def __len__(self) -> int:
         """Return the number of samples R."""
@@ -119,7 +133,7 @@ def samples_to_tensors(
     elif isinstance(given, tuple | list) and len(given) == 2:
         found = _read_inputs_and_labels(place, *given)
     else:
-        remedy = "give two arrays, or a PyTorch Dataset"
+        remedy = "give two arrays, or a PyTorch Dataset, or ((a, b), labels)"
         if is_dataframe_or_series(given):
             remedy = "give (table[features], table[label]), or use PeerData.from_table"
         raise DataError(
@@ -128,10 +142,10 @@ def samples_to_tensors(
         )
     inputs, labels = found.inputs, found.labels
     if inputs.shape[:1] == (0,) and labels.shape[:1] == (0,):
-        return found  # ``align_parts`` gives it the others' shapes and types
+        return replace(found, parts={})  # ``align_parts`` gives it shapes and types
     if inputs.dtype in _HALVES:
         inputs = inputs.float()
-    elif inputs.ndim == 2 and inputs.dtype in _WHOLE:  # a table of counts or codes
+    elif (inputs.ndim == 2 or found.parts) and inputs.dtype in _WHOLE:  # counts, codes
         inputs = inputs.double()
     if dtype is not None and inputs.is_floating_point():
         inputs = inputs.to(dtype)
@@ -163,7 +177,7 @@ def align_parts(
             f"{places[0]}: must hold at least one sample if no other peer does, got "
             "none; give some peer data"
         )
-    parts = _pad_to_longest(places, parts)
+    parts = pad_to_longest(places, parts)
     first, aligned = parts[leader], []
     for at, (place, part) in enumerate(zip(places, parts, strict=True)):
         if not len(part):
@@ -183,7 +197,7 @@ def align_parts(
     return aligned
 
 
-def _pad_to_longest(places: Sequence[str], parts: list[RawSamples]) -> list[RawSamples]:
+def pad_to_longest(places: Sequence[str], parts: list[RawSamples]) -> list[RawSamples]:
     """Pad the parts from loaders that pad to the length of the longest part."""
     widest = max(filter(len, parts), key=lambda part: part.inputs[0].numel())
     longest = next((p for p in parts if p.longest and _same_shape(p, widest)), None)
@@ -327,12 +341,71 @@ def _read_columns(place: str, given: Mapping[Any, Any]) -> RawSamples:
             f"{validate.safe_repr(list(given))}; choose one"
         )
     keys = ItemKeys.of(place, given)
-    found = _read_inputs_and_labels(place, *split_item(place, given, keys))
+    x, y = split_item(place, given, keys)
+    found = _read_inputs_and_labels(place, x, y)
+    if keys and keys.main:
+        parts = _stack_parts(place, input_parts(x, given, keys), len(found), keys.main)
+        found = replace(found, parts=parts, main=keys.main, reducible=True)
     return replace(found, note=keys.note if keys else "")
+
+
+def _stack_parts(
+    place: str, columns: Mapping[Name, Any], count: int, main: str | None = None
+) -> dict[Name, RawSamples]:
+    """Convert each input of ``count`` samples to a tensor of its own dtype.
+
+    A companion of the ``main`` input is left out if it is no such array.
+    """
+    parts = {}
+    for name, column in columns.items():
+        values = torch.zeros(())
+        with suppress(TypeError, ValueError, RuntimeError, IndexError):
+            if isinstance(column, list) and count and not torch.is_tensor(column[0]):
+                column = np.array(column)  # integers stay integers
+            values = _to_tensor(column if _is_array(column) else np.array(column))
+        if values.shape[:1] == (count,) and not values.is_complex():
+            values = values.float() if values.dtype in _HALVES else values
+            parts[name] = RawSamples(inputs=values, labels=torch.zeros(count))
+        elif main in (None, name):
+            raise DataError(
+                f"{place}: input {validate.safe_repr(name)} must be numbers of one "
+                f"shape for each of {count} samples, got {_describe_briefly(column)}; "
+                "pad sequences to one length, or give a DataLoader whose collate_fn "
+                "pads"
+            )
+    return parts
+
+
+def _is_array(value: Any) -> bool:
+    return isinstance(value, Tensor | np.ndarray | list) or hasattr(value, "toarray")
+
+
+def _lists_samples(x: Any, count: int) -> bool:
+    """Return whether a tuple may have one entry per sample, not one per input."""
+    if not isinstance(x, tuple) or len(x) != count:
+        return False
+    with suppress(TypeError, ValueError, RuntimeError):
+        stacked = _to_tensor(x)  # whole numbers are samples only as rows of a table
+        return stacked.ndim < 3 or stacked.dtype not in _WHOLE
+    return False
 
 
 def _read_inputs_and_labels(place: str, x: Any, y: Any) -> RawSamples:
     """Read an ``(inputs, labels)`` pair of arrays, lists or tables."""
+    several = input_parts(x, None, None)
+    if several and np.ndim(y) and not _lists_samples(x, len(y)):
+        for part in several.values():
+            if is_dataframe_or_series(part) and is_dataframe_or_series(y):
+                _reject_permuted_index(place, *map(polars_to_pandas, (part, y)))
+        unused = (
+            [key for key in x if str(key) not in several] if 0 not in several else []
+        )
+        return RawSamples(
+            inputs=torch.zeros(len(y), 1),
+            labels=as_labels(place, y),
+            parts=_stack_parts(place, several, len(y)),
+            note=f"the model never sees {validate.safe_repr(unused)}" if unused else "",
+        )
     if is_dataframe_or_series(x) and is_dataframe_or_series(y):
         _reject_permuted_index(place, polars_to_pandas(x), polars_to_pandas(y))
     columns = None
@@ -352,6 +425,9 @@ def _read_inputs_and_labels(place: str, x: Any, y: Any) -> RawSamples:
             f"{_describe_briefly(x)} and {_describe_briefly(y)}; "
             f"{validate.strip_control_chars(str(error))[:200]}"
         ) from error
+    if several and inputs.shape[:2] == labels.shape[:1] * 2:
+        parts = _stack_parts(place, several, len(labels))
+        return RawSamples(inputs=inputs, labels=labels, parts=parts, ambiguous=True)
     return RawSamples(inputs=inputs, labels=labels, columns=columns)
 
 
@@ -451,8 +527,12 @@ def _is_list_of_items(given: Any) -> bool:
         return False
     # Two pairs may also be the inputs and the labels of two samples.
     return len(given) != 2 or all(
-        not isinstance(x, list | tuple | int | float)
-        and (np.ndim(y) == 0 or np.shape(x) != np.shape(y))
+        isinstance(x, Mapping)
+        or (isinstance(x, tuple) and any(getattr(part, "ndim", 0) for part in x))
+        or (
+            not isinstance(x, list | tuple | int | float)
+            and (np.ndim(y) == 0 or np.shape(x) != np.shape(y))
+        )
         for x, y in given
     )
 
@@ -549,21 +629,25 @@ def _read_items(place: str, given: Any, coming: int) -> RawSamples:
     count, item = len(given), given[0]
     keys = ItemKeys.of(place, item, _unwrap_subsets(given)[0])
     value, label = split_item(f"{place}, sample 0", item, keys)
-    first = _convert_first_input(place, _input_of(f"{place}, sample 0", value))
     note = keys.note if keys else ""
-    if shapes := part_shapes(value):
-        note = (
-            "a sample has several inputs, which are joined; wrap a module that takes "
-            f"them separately as SeveralInputs(module, {', '.join(map(str, shapes))})"
+    main = keys.main if keys else None
+    several = input_parts(value, item, keys)
+    if several and not main:
+        return replace(
+            _read_items_with_parts(place, given, item, keys, coming), note=note
         )
+    first = _convert_first_input(place, _input_of(f"{place}, sample 0", value))
+    parts = {name: [np.array(input_to_array(part))] for name, part in several.items()}
     _check_free_memory(place, count + coming, (count + coming) * first.nbytes)
     inputs = np.empty((count, *first.shape), first.dtype)
     inputs[0] = first
     labels = [label]
     for row in range(1, count):
         sample = f"{place}, sample {row}"
-        value, label = split_item(sample, given[row], keys)
+        value, label = split_item(sample, item := given[row], keys)
         array = _input_of(sample, value)
+        for name, part in input_parts(value, item, keys).items() if main else ():
+            parts[name].append(np.array(input_to_array(part)))
         if array.shape != first.shape and array.size * first.size != 1:
             raise DataError(
                 f"{sample}: input must have the shape {first.shape} of sample 0, got "
@@ -572,13 +656,61 @@ def _read_items(place: str, given: Any, coming: int) -> RawSamples:
             )
         inputs[row] = array
         labels.append(label)
-    _warn_if_random_transform(place, given, keys, inputs)
+    _warn_if_random_transform(
+        place, inputs, lambda row: split_item(place, given[row], keys)[0]
+    )
     return RawSamples(
         inputs=torch.from_numpy(inputs),
         labels=_stack_labels(place, labels),
         columns=keys.columns if keys else None,
         note=note,
+        parts=_stack_parts(place, parts, count, main),
+        main=main,
+        reducible=True,
     )
+
+
+def _read_items_with_parts(
+    place: str, given: Any, first: Any, keys: ItemKeys | None, coming: int
+) -> RawSamples:
+    """Read items whose input is a tuple or a dict; ``first`` is item 0."""
+
+    def read(row: int, item: Any) -> tuple[dict[Name, NDArray[Any]], Any]:
+        sample = f"{place}, sample {row}"
+        value, label = split_item(sample, item, keys)
+        parts = input_parts(value, item, keys).items()
+        return {name: _input_of(sample, part).copy() for name, part in parts}, label
+
+    count, items = len(given), [read(0, first)]
+    arrays = items[0][0]
+    size = 8 * sum(array.size for array in arrays.values())  # as parts, and joined
+    _check_free_memory(place, count + coming, (count + coming) * size)
+    items += [read(row, given[row]) for row in range(1, count)]
+    columns = {
+        name: [parts[name] for parts, _ in items if name in parts]
+        for name in dict.fromkeys(name for parts, _ in items for name in parts)
+    }
+    parts = _stack_parts(place, columns, count)
+    _warn_if_random_transform(
+        place,
+        [_flattened(parts) for parts, _ in items],
+        lambda row: _flattened(read(row, given[row])[0]),
+    )
+    # Integers of one shape, such as ids and their mask, are no channels of one input.
+    stacked = len({array.shape for array in arrays.values()}) == 1
+    codes = all(
+        part.inputs.dtype in _WHOLE and part.inputs.ndim > 1 for part in parts.values()
+    )
+    return RawSamples(
+        inputs=torch.zeros(count, 1),
+        labels=_stack_labels(place, [label for _, label in items]),
+        parts=parts,
+        reducible=0 in parts and not (stacked and codes),
+    )
+
+
+def _flattened(parts: Mapping[Name, NDArray[Any]]) -> NDArray[Any]:
+    return np.concatenate([part.ravel() for part in parts.values()])
 
 
 def _input_of(sample: str, value: Any) -> NDArray[Any]:
@@ -589,7 +721,7 @@ def _input_of(sample: str, value: Any) -> NDArray[Any]:
         raise DataError(
             f"{sample}: input must be an array of numbers, got "
             f"{_describe_briefly(value)}; add a transform that makes a tensor, or a "
-            "tuple of tensors for SeveralInputs"
+            "tuple or dict of tensors"
         ) from error
 
 
@@ -630,29 +762,60 @@ def _read_with_collate(
     """Read all samples through a loader's custom collate function."""
     keys: list[ItemKeys | None] = []
 
-    def collated(items: list[Any]) -> tuple[Tensor, list[Any]]:
+    def collated(items: list[Any]) -> tuple[dict[Name | None, Tensor], list[Any]]:
+        """Return a batch's labels and its inputs; a single one has the key None."""
         batch = collate(items)
         if not keys:
             keys.append(ItemKeys.of(place, batch))
         x, y = split_item(place, batch, keys[0])
-        try:
-            inputs = torch.as_tensor(x).detach().cpu()
-        except (TypeError, ValueError, RuntimeError):
-            inputs = torch.zeros(())
-        if inputs.shape[:1] != (len(items),):
-            raise DataError(
-                f"{place}: the loader's collate_fn must give one tensor with a row per "
-                f"item, got {_describe_briefly(x)} for {len(items)}; pad with "
-                "batch_first=True, and let the module find the lengths, e.g. as "
-                "(x != 0).sum(1)"
-            )
+        if isinstance(x, list) and all(np.shape(a)[:1] == (len(items),) for a in x[:1]):
+            x = tuple(x) if all(map(torch.is_tensor, x)) else x  # as default_collate's
+        several: list[tuple[Any, Any]] = [*input_parts(x, batch, keys[0]).items()]
+        main, inputs = keys[0] and keys[0].main, dict[Name | None, Tensor]()
+        for name, part in several or [(None, x)]:
+            values = torch.zeros(())
+            with suppress(TypeError, ValueError, RuntimeError):
+                values = torch.as_tensor(part).detach().cpu()
+            if values.shape[:1] == (len(items),):
+                inputs[name] = values.float() if values.dtype in _HALVES else values
+            elif main in (None, name):
+                raise DataError(
+                    f"{place}: the loader's collate_fn must give tensors with a row "
+                    f"per item, got {_describe_briefly(part)} for {len(items)}; pad "
+                    "with batch_first=True"
+                )
         y = y.tolist() if hasattr(y, "tolist") else y
         return inputs, list(y) if isinstance(y, list | tuple) else [y]
 
-    def probe(row: int) -> CollatedItem:
-        return CollatedItem(lambda items: collated(items)[0], given[row])
+    def column(name: Name | None) -> RawSamples:
+        """Return one input of all samples, padded to the longest."""
+        inputs = [batch[name] for batch in batches]
 
-    inputs: list[Tensor] = []
+        def probe(at: int) -> CollatedItem:
+            row = sum(map(len, inputs[:at]))
+            return CollatedItem(lambda items: collated(items)[0][name], given[row])
+
+        widest = int(np.argmax([part[0].numel() for part in inputs]))
+        longest, shape, pad = probe(widest), inputs[widest].shape[1:], None
+        short = [at for at, part in enumerate(inputs) if part.shape[1:] != shape]
+        if short:
+            if not all(fits_into(part.shape[1:], shape) for part in inputs):
+                raise DataError(
+                    f"{place}: inputs must fit into the shape {tuple(shape)} of the "
+                    "largest, got others; make all the same size"
+                )
+            _check_free_memory(place, len(given), 8 * len(given) * shape.numel())
+            pad = probe(short[0]).padding_beside(place, longest)
+            inputs = [pad(part, shape) for part in inputs]
+        return RawSamples(
+            inputs=torch.cat(inputs),
+            labels=found,
+            longest=longest,
+            padded=bool(short),
+            pad=pad,
+        )
+
+    batches: list[dict[Name | None, Tensor]] = []
     labels: list[Any] = []
     plain: list[Any] = []
     for begin in range(0, len(given), _CHUNK):
@@ -661,29 +824,29 @@ def _read_with_collate(
         # Sequences are collated one by one, since padding often sorts a batch.
         ragged = len({_item_shapes(item) for item in items}) > 1
         for x, y in map(collated, [[item] for item in items] if ragged else [items]):
-            inputs.append(x)
+            batches.append(x)
             labels += y
-    starts = np.cumsum([0, *map(len, inputs)]).tolist()
-    sizes = [part[0].numel() for part in inputs]
-    longest, shape = probe(starts[np.argmax(sizes)]), inputs[np.argmax(sizes)].shape[1:]
-    short = [at for at, part in enumerate(inputs) if part.shape[1:] != shape]
-    if short:
-        if not all(fits_into(part.shape[1:], shape) for part in inputs):
-            raise DataError(
-                f"{place}: inputs must fit into the shape {tuple(shape)} of the "
-                "largest, got others; make all the same size"
-            )
-        _check_free_memory(place, len(given), 8 * len(given) * shape.numel())
-        pad = probe(starts[short[0]]).padding_beside(place, longest)
-        inputs = [pad(part, shape) for part in inputs]
-    found = _stack_labels(place, labels)
-    return RawSamples(
-        inputs=torch.cat(inputs),
-        labels=found,
+    found, main = _stack_labels(place, labels), keys[0].main if keys[0] else None
+    names = [name for name in batches[0] if all(name in batch for batch in batches)]
+    if main is None and any(len(batch) != len(names) for batch in batches):
+        raise DataError(
+            f"{place}: the loader's collate_fn must give the same inputs for every "
+            "batch, got different ones; return a tensor, or a tuple or dict of tensors"
+        )
+    parts = {name: column(name) for name in names if name is not None}
+    if not parts:
+        samples = column(None)
+    elif main is None:
+        samples = RawSamples(inputs=torch.zeros(len(given), 1), labels=found)
+    else:
+        samples = parts[main]
+    return replace(
+        samples,
         sources=label_sources(given, found, nested=True) if plain == labels else (),
-        longest=longest,
-        padded=bool(short),
         note=keys[0].note if keys[0] else "",
+        parts=parts,
+        main=main,
+        reducible=main is not None,
     )
 
 
@@ -692,9 +855,14 @@ def _item_shapes(item: Any) -> object:
     entries = item.values() if isinstance(item, Mapping) else item
     if not isinstance(item, Mapping | tuple | list):
         entries = [item]
-    return tuple(
-        len(one) if isinstance(one, list | str) else getattr(one, "shape", None)
-        for one in entries
+    return tuple(map(_entry_shape, entries))
+
+
+def _entry_shape(entry: Any) -> object:
+    if isinstance(entry, Mapping | tuple):
+        return _item_shapes(entry)
+    return (
+        len(entry) if isinstance(entry, list | str) else getattr(entry, "shape", None)
     )
 
 
@@ -708,12 +876,12 @@ def _plain_label(item: Any) -> int | None:
 
 
 def _warn_if_random_transform(
-    place: str, given: Any, keys: ItemKeys | None, kept: NDArray[Any]
+    place: str, kept: NDArray[Any] | list[NDArray[Any]], read: Callable[[int], Any]
 ) -> None:
-    """Warn if reading a few samples again reveals a random transform."""
+    """Warn if reading a few inputs again reveals a random transform."""
     for row in np.unique(np.linspace(0, len(kept) - 1, _PROBES, dtype=int)).tolist():
-        again = input_to_array(split_item(place, given[row], keys)[0])
-        if again.astype(kept.dtype).tobytes() != kept[row].tobytes():
+        again = input_to_array(read(row))
+        if again.astype(kept[row].dtype).tobytes() != kept[row].tobytes():
             _LOG.warning(
                 "%s: items differ between reads (random transforms); each sample is "
                 "fixed as first read, and another run gets different samples unless "

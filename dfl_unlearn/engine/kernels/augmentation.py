@@ -57,7 +57,12 @@ def check_augmentation(data: PeerData, local: LocalSteps) -> None:
     """Reject augmentation of inputs that are not images."""
     if not local.augmented:
         return
+    layout = data.layout or data.reduced_from
+    several = layout is not None and (
+        layout is data.layout or not layout.holds_images()
+    )
     for applies, got, remedy in (
+        (several, f"the inputs {layout}", "or give one image per sample"),
         (data.extractor is not None, "frozen features", "or train on the images"),
         (data.texts, "documents", "which are for images"),
         (data.preprocessing is not None, "a table", "or load images as arrays"),
