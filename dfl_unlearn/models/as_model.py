@@ -34,6 +34,7 @@ from dfl_unlearn.models.modules.dry_run import (
 from dfl_unlearn.models.modules.embeddings import EMBEDDINGS, scaled_index_column
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.models.modules.unwrapping import unwrap_module
+from dfl_unlearn.models.multi_input import data_for_model, unpacked_layout, unpacking
 from dfl_unlearn.models.multi_label import for_several_labels, inferred_loss
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
@@ -64,7 +65,8 @@ def as_model(given: FlatModel | str | nn.Module, data: LabelledData) -> FlatMode
             ``cross-entropy`` for classes with one output each, ``binary-logistic`` for
             two classes and one output, ``squared-error`` for a regression. The choice
             is logged and stored in ``loss_name``.
-        data: The peers' data.
+        data: The peers' data. The parts of tuples and dicts become the arguments of a
+            module; see ``models.multi_input``.
 
     Returns:
         The model. With a custom loss and one output per sample, it is a copy whose
@@ -84,6 +86,8 @@ def as_model(given: FlatModel | str | nn.Module, data: LabelledData) -> FlatMode
             "data: must be numbers to train on, got texts; encode them first, e.g. by "
             "data.with_features('all-MiniLM-L6-v2')"
         )
+    data = data_for_model(given, data)
+    given = unpacking(given, data)
     inputs, labels = data.store.inputs, data.store.labels
     if isinstance(given, str):
         given = models.build(
@@ -240,6 +244,12 @@ def _wrap_with_inferred_loss(
     except UnsupportedModelError:
         raise
     except Exception as error:
+        if layout := unpacked_layout(module):
+            raise InvalidArgumentError(
+                f"model: must take the inputs {layout}, got a {type(module).__name__} "
+                f"that fails on them ({first_error_line(error)}); give each input the "
+                "name, shape and dtype that forward needs, and images as floats"
+            ) from error
         remedy = multi_input_hint(error) or (
             "give its first layer the data's shape, e.g. nn.Flatten() before "
             "nn.Linear, or nn.Unflatten(1, (1, 8, 8)) before nn.Conv2d"

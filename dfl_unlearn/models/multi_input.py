@@ -1,5 +1,9 @@
 """Support for modules with several inputs, on data with one array per sample.
 
+If the samples are tuples or dicts, ``as_model`` gives the module a hook that restores
+their parts; see ``data.input_layout``. ``SeveralInputs`` does this for inputs that were
+joined beforehand.
+
 Example:
     A module that is called as ``net(image, age)``:
 
@@ -22,14 +26,31 @@ Example:
     ``PeerData.from_tensors`` takes.
 """
 
+import copy
+import inspect
+import logging
+from dataclasses import dataclass
 from math import prod
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
-from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.data.input_layout import (
+    Data,
+    InputLayout,
+    Name,
+    reject_inexact,
+    with_one_input,
+)
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.embeddings import EMBEDDINGS
+from dfl_unlearn.models.modules.unwrapping import unwrap_module
+
+_log = logging.getLogger(__name__)
 
 
 class SeveralInputs(nn.Module):
@@ -90,6 +111,183 @@ def joined(*inputs: Tensor) -> Tensor:
         kind = torch.float64 if _has_double(inputs) else torch.float32
         inputs = tuple(as_float_inputs(each, kind) for each in inputs)
     return torch.cat([each.reshape(rows[0], -1) for each in inputs], dim=1)
+
+
+@dataclass(frozen=True)
+class _Unpack:
+    """Forward pre-hook that turns joined samples into a module's arguments.
+
+    ``names`` are the parts to pass; with none, the main part is the only argument.
+    Other calls, such as the user's ``module(ids, attention_mask=mask)``, are unchanged.
+    """
+
+    layout: InputLayout
+    names: tuple[Name, ...]
+
+    def __call__(
+        self, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        rows, layout = args[0] if len(args) == 1 and not kwargs else None, self.layout
+        floats = isinstance(rows, Tensor) and rows.is_floating_point()
+        if rows is None or not floats or rows.shape[1:] != layout.shape:
+            return None
+        if not self.names:
+            return (layout.columns(rows)[layout.main or ""],), {}
+        parts = layout.split(rows)
+        if layout.positional:
+            return tuple(parts.values()), {}
+        return (), {str(name): parts[name] for name in self.names}
+
+
+def data_for_model(model: object, data: Data) -> Data:
+    """Return the data with one input per sample if the model takes only one.
+
+    Raises:
+        InvalidArgumentError: If the model does not take the inputs of the samples.
+    """
+    layout: InputLayout | None = getattr(data, "layout", None)
+    if layout is None or _accepted_parts(model, layout):
+        return data
+    if layout.positional and any(isinstance(x, SeveralInputs) for x in _layers(model)):
+        return with_one_input(data)
+    module = _own_module(model)
+    signature = None if module is None else inspect.signature(module.forward)
+    if layout.reducible and (signature is None or _binds(signature, None)):
+        return with_one_input(data, "the model")
+    got = validate.safe_repr(model)
+    if signature is not None:
+        got = f"{type(module).__name__}.forward({', '.join(signature.parameters)})"
+    remedy = (
+        "one argument per part, in this order"
+        if layout.positional
+        else (
+            "arguments of these names, or rename the entries, or give a tuple of inputs"
+        )
+    )
+    if isinstance(model, FlatModel) and model.jacobian_bound is not None:
+        remedy += "; linearize as_model(module, data), from dfl_unlearn.models.as_model"
+    raise InvalidArgumentError(
+        f"model: must take the inputs {layout}, got {got}; give a module whose forward "
+        f"has {remedy}"
+    )
+
+
+def unpacking(model: Any, data: Any, *, quiet: bool = False) -> Any:
+    """Return a module or model that takes the joined samples of ``data_for_model``.
+
+    Anything that needs no change is returned as it is.
+    """
+    layout: InputLayout | None = getattr(data, "layout", None)
+    if layout is not None:
+        hook = _Unpack(layout, _accepted_parts(model, layout))
+        for batch in (data.store, data.test, *(data.own_tests or ())):
+            reject_inexact("data", layout.inexact_parts(batch.inputs) & {*hook.names})
+    else:
+        # An embedding would read the mask in the user's unreduced samples as tokens.
+        layout = getattr(data, "reduced_from", None)
+        embeds = any(isinstance(layer, EMBEDDINGS) for layer in _layers(model))
+        if layout is None or layout.main is None or not embeds:
+            return model
+        hook = _Unpack(layout, ())
+    if hook in _hooks(model) or (module := _own_module(model)) is None:
+        return model
+    unused = [name for name in layout.names if name not in hook.names]
+    if hook.names and unused and not quiet:
+        _log.warning(
+            "model: never sees %s, since its forward has no such arguments",
+            validate.safe_repr(unused),
+        )
+    module = copy.copy(module)  # shares its layers, but not its hooks
+    for table in ("_forward_pre_hooks", "_forward_pre_hooks_with_kwargs"):
+        vars(module)[table] = vars(module)[table].copy()
+    for key, former in list(module._forward_pre_hooks.items()):
+        if isinstance(former, _Unpack):
+            del module._forward_pre_hooks[key]
+    module.register_forward_pre_hook(hook, prepend=True, with_kwargs=True)
+    if isinstance(model, nn.Module):
+        return module
+    model = copy.copy(model)
+    model._module, model._tried = module, None
+    model.structure = model.convolutions = None
+    return model
+
+
+def unpacked_layout(model: FlatModel | nn.Module) -> InputLayout | None:
+    """Return the layout of a model's inputs if it has several, else None."""
+    return next((hook.layout for hook in _hooks(model) if hook.names), None)
+
+
+def reject_several_inputs(model: FlatModel, method: str) -> None:
+    """Reject a model with several inputs for a method that perturbs or invents inputs.
+
+    Raises:
+        UnsupportedModelError: If the model has several.
+    """
+    if layout := unpacked_layout(model):
+        raise UnsupportedModelError(
+            f"model: must have one input for {method}, which makes up inputs, got the "
+            f"inputs {layout}; use a method that leaves them "
+            "unchanged, such as random-label"
+        )
+
+
+def _accepted_parts(model: object, layout: InputLayout) -> tuple[Name, ...]:
+    """Return the parts to call a model with; none if it cannot take them apart."""
+    for hook in _hooks(model):
+        if hook.layout == layout:
+            return hook.names
+    if (module := _own_module(model)) is None:
+        return ()
+    signature = inspect.signature(module.forward)
+    arguments = signature.parameters
+    if layout.positional:
+        options = list(arguments.values())[1 : len(layout.parts)]
+        flags = any(x.default is not None and x.default is not x.empty for x in options)
+        single = flags and layout.reducible and _binds(signature, None)
+        return layout.names if _binds(signature, *layout.names) and not single else ()
+    takes_any = any(x.kind is x.VAR_KEYWORD for x in arguments.values())
+    forwards = all(
+        x.kind in (x.VAR_POSITIONAL, x.VAR_KEYWORD) for x in arguments.values()
+    )
+    names = tuple(name for name in layout.names if name in arguments)
+    if takes_any and layout.main is None:
+        names = layout.names
+    elif takes_any and (layout.main in names or forwards):
+        # Transformers ignore unknown keywords, so another mask would be lost unnoticed.
+        known = {*names, "attention_mask"}
+        names = tuple(x for x in layout.names if x in known or "mask" not in str(x))
+    if layout.main is not None and (layout.main not in names or len(names) == 1):
+        return ()
+    return names if _binds(signature, **dict.fromkeys(map(str, names))) else ()
+
+
+def _binds(signature: inspect.Signature, /, *args: object, **kwargs: object) -> bool:
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
+
+
+def _own_module(model: object) -> nn.Module | None:
+    """Return the user's module; None for built-in and derived models."""
+    if type(model) is FlatModel and model.recipe is None:
+        return next(model.modules())[1]
+    return unwrap_module(model) if isinstance(model, nn.Module) else None
+
+
+def _layers(model: object) -> list[nn.Module]:
+    if isinstance(model, FlatModel):
+        return [layer for _, layer in model.modules()]
+    return list(model.modules()) if isinstance(model, nn.Module) else []
+
+
+def _hooks(model: object) -> list[_Unpack]:
+    """Return the hooks that receive a model's inputs; a derived model's are inside."""
+    own = type(model) is FlatModel or isinstance(model, nn.Module)
+    layers = _layers(model)[: 1 if own else None]
+    hooks = (x for layer in layers for x in layer._forward_pre_hooks.values())
+    return [hook for hook in hooks if isinstance(hook, _Unpack)]
 
 
 def _has_double(inputs: tuple[Tensor, ...]) -> bool:
