@@ -14,6 +14,7 @@ from dfl_unlearn.engine.trainers.least_squares import LeastSquares
 from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.models.as_model import treats_labels_as_classes
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.multi_input import data_for_model, unpacking
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.peer_departure import without_peer
 from dfl_unlearn.topology.peer_order import to_single_line
@@ -80,10 +81,11 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
 def float_labels_to_classes(
     model: FlatModel | nn.Module | str, data: PeerData
 ) -> PeerData:
-    """Convert float labels such as 0.0 and 1.0 to classes if the model classifies."""
+    """Reduce the data to the model's inputs, and floats to classes if it classifies."""
+    data = data_for_model(model, data)
     values = distinct_integer_targets(data)
     if len(values) < 2 or not treats_labels_as_classes(
-        model, data.store.inputs, values=values
+        unpacking(model, data, quiet=True), data.store.inputs, values=values
     ):
         return data
     _log.warning(

@@ -13,6 +13,7 @@ from torch import nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase, showing_progress
+from dfl_unlearn.data.input_layout import with_one_input
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.callbacks import Callback, notify_callbacks
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
@@ -272,6 +273,7 @@ def retrain(
     )
     used = run.info.get("arithmetic", {})
     arithmetic = {key: used.get(key) for key in ("kernel", CURVE) if "kernel" in used}
+    data = data if run.data.layout else with_one_input(data)
     inputs = run.topology, data, run.model, config
     plan = TrainingPlan(*inputs, execution, arithmetic, run.joins)
     rng = run.rng if seed_offset == 0 else None

@@ -17,6 +17,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.input_layout import with_one_input
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend import Backend, peek_state
 from dfl_unlearn.engine.backend_inputs import EngineSetup
@@ -427,6 +428,8 @@ def continue_training(
         >>> state.round
         5
     """
+    if isinstance(run, TrainedRun) and isinstance(data, PeerData):
+        data = data if run.data.layout else with_one_input(data)
     _check_continuation(run, data, state, rounds)
     observer = observer_of_rounds(run.model, data, state)
     if rounds == 0:

@@ -348,8 +348,8 @@ def multi_input_hint(error: Exception) -> str:
     """Return a remedy if a module needs several inputs, else ""."""
     if isinstance(error, TypeError) and "required positional" in str(error):
         return (
-            "for several inputs use SeveralInputs(module, shape, shape) and the "
-            "samples joined(a, b), both from dfl_unlearn.models.multi_input"
+            "for several inputs give samples as ((a, b), label), or use SeveralInputs("
+            "module, shape, shape) from dfl_unlearn.models.multi_input"
         )
     return ""
 
