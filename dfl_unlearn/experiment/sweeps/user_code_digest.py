@@ -50,11 +50,15 @@ def _data_parts(data: PeerData) -> Iterator[object]:
     records = data.source_records
     index = find(data.origin, records.train_origin)
     for each in fields(data):
-        if each.name not in ("records", "test_dropped"):
+        if each.name not in ("records", "test_dropped", "layout", "reduced_from"):
             yield index if each.name == "origin" else getattr(data, each.name)
     yield from (
         x for x in (data.ids, records.test_ids, data.test_dropped) if x is not None
     )
+    if data.layout is not None and not (
+        data.layout.positional and data.layout.reducible
+    ):
+        yield str(data.layout)
 
 
 class _Digester:

@@ -26,6 +26,7 @@ from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.extractors.with_features import replace_with_features
 from dfl_unlearn.data.fitted_transform import FittedTransform
 from dfl_unlearn.data.float_labels import distinct_integer_targets, to_classification
+from dfl_unlearn.data.input_layout import Data, with_one_input
 from dfl_unlearn.data.joined_peers import FIRST, first_peers
 from dfl_unlearn.data.labels import erased_label
 from dfl_unlearn.data.peer_data import (
@@ -51,6 +52,7 @@ from dfl_unlearn.simulation.folder.feature_verification import (
 )
 from dfl_unlearn.simulation.folder.format_version import (
     COUNTED,
+    INPUTS,
     RECORDS,
     RETAINED,
     STATISTICS,
@@ -77,6 +79,7 @@ def data_entry(data: PeerData) -> dict[str, Any]:
             **({} if data.classes is None else {"labels": list(data.classes)}),
         },
         **({} if transform is None else {"transform": transform}),
+        **({} if data.layout is None else {INPUTS: str(data.layout)}),
         **_statistics_entry(data),
         **forgotten_samples_entry(data),
         "fingerprint": data.fingerprint(),
@@ -114,6 +117,13 @@ def with_stored_statistics(data: PeerData, known: Mapping[str, Any]) -> PeerData
     )
 
 
+def with_stored_inputs(data: Data, known: Mapping[str, Any]) -> Data:
+    """Return the data with one input if the run has one, even if items have a mask."""
+    if INPUTS in known or data.layout is None:
+        return data
+    return with_one_input(data, "the stored run" if data.layout.main else "")
+
+
 def forgotten_samples_entry(data: PeerData) -> dict[str, Any]:
     """Return the part of ``data_entry`` that lists the forgotten samples."""
     vacated = [] if data.vacated is None else np.flatnonzero(data.vacated).tolist()
@@ -141,6 +151,7 @@ def restore_peer_and_class_order(
     data: PeerData, manifest: Mapping[str, Any]
 ) -> PeerData:
     """Return the data with the run's peer order, class labels and statistics."""
+    data = with_stored_inputs(data, manifest["data"])
     data = with_stored_statistics(data, manifest["data"])
     if RECORDS not in manifest["data"] and data.source_records.listed:
         data = with_sorted_lists(data)

@@ -22,6 +22,8 @@ STATISTICS = "statistics"
 """Key in a data entry with the means and deviations of a table's columns."""
 RECORDS = "records"
 """Key in a data entry whose table or partition ``lists`` is read as in version 0.3."""
+INPUTS = "inputs"
+"""Key in a data entry that describes a sample's inputs, if there are several."""
 COUNTED = "labels_counted"
 """Key in a ``RETAINED`` entry whose layout has source positions and checksums."""
 ERASED, ERASING = "erased", "erasing"
@@ -43,7 +45,7 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     data = set(manifest["data"])
     if RECORDS in data or COUNTED in manifest["data"].get(RETAINED, ()):
         return {**manifest, "format": 4}
-    if EVENTS in manifest["info"]:
+    if INPUTS in data or EVENTS in manifest["info"]:
         return {**manifest, "format": 4}
     if manifest.get(JOINS) or manifest["info"].get(IMPORTED):
         return {**manifest, "format": 3}

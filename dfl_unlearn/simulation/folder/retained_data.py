@@ -47,6 +47,7 @@ from dfl_unlearn.simulation.folder.data_manifest import (
     mark_forgotten,
     rebuild_raw_data,
     restore_peer_and_class_order,
+    with_stored_inputs,
     with_stored_statistics,
 )
 from dfl_unlearn.simulation.folder.feature_verification import (
@@ -180,6 +181,7 @@ def _candidates(
     else:
         yield from _if_complete(given, manifest)
         source = with_stored_statistics(given, known)
+    source = with_stored_inputs(source, known)
     tensors = folder.read_tensors(LAYOUT)
     layout = SourceLayout(**{name: x.numpy() for name, x in tensors.items()})
     encoding = Encoding(
