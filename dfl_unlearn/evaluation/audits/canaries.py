@@ -41,9 +41,10 @@ def retrain_with_canaries(
     if canaries == "flipped":
         labels[goes] = _flip_labels(labels[goes], data.num_classes)
     else:
-        if not inputs.is_floating_point():
+        if data.layout is not None or not inputs.is_floating_point():
+            kind = "uint8 images" if data.layout is None else "several inputs"
             raise UnsupportedRequestError(
-                "canaries: must be 'none' or 'flipped' for uint8 images, got "
+                f"canaries: must be 'none' or 'flipped' for {kind}, got "
                 f"{canaries!r}; a direction needs floating-point features"
             )
         directions = _least_covered_directions(inputs[~goes], int(goes.sum()))

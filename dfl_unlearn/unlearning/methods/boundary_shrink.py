@@ -28,6 +28,7 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.models.multi_input import reject_several_inputs
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -83,6 +84,7 @@ class BoundaryShrink:
         same = unchanged(self, task)
         if same is not None:
             return same
+        reject_several_inputs(task.model, "boundary-shrink")
         assert task.forget is not None
         work = LocalWork(task, rng)
         if work.spent():

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.multi_input import unpacked_layout
 
 _CHUNK_ROWS = 1024  # samples per forward pass without gradients
 _BLOCK_FLOATS = 2**24  # similarities of one block of queries: 64 MB in float32
@@ -22,7 +23,8 @@ def apply_in_chunks(function: Callable[[Tensor], Tensor], inputs: Tensor) -> Ten
 
 def has_comparable_inputs(model: FlatModel, inputs: Tensor) -> bool:
     """Return whether cosine similarity suits the inputs; not for tokens or nodes."""
-    return not model.reads_texts and inputs.shape[1:].numel() > 1
+    coded = model.reads_texts or unpacked_layout(model) is not None
+    return not coded and inputs.shape[1:].numel() > 1
 
 
 def l2_normalize(z: Tensor) -> Tensor:

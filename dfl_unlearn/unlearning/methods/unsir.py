@@ -27,6 +27,7 @@ from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.models.multi_input import reject_several_inputs
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
@@ -93,6 +94,7 @@ class Unsir:
         same = unchanged(self, task)
         if same is not None:
             return same
+        reject_several_inputs(task.model, "unsir")
         assert task.retain is not None
         work = LocalWork(task, rng)
         generator = work.generator(draw=16)
