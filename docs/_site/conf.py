@@ -34,7 +34,7 @@ toc_object_entries_show_parents = "hide"
 sphinx_gallery_conf = {
     "examples_dirs": "examples",
     "gallery_dirs": GALLERY,
-    "filename_pattern": r"\.py$",
+    "filename_pattern": r"^(?!.*pretrained_\w+\.py$).*\.py$",  # those need the hub
     "within_subsection_order": "site_gallery.position",
     "image_scrapers": ("site_gallery.written",),
     "capture_repr": (),  # the page shows what the script prints, and no more
