@@ -157,6 +157,7 @@ _TOPICS = {
             "dfl_unlearn.evaluation.audits.references.output_perturbation"
         ),
         "PeerState": "dfl_unlearn.engine.state",
+        "ProtocolSupport": "dfl_unlearn.unlearning.support",
         "Cost": "dfl_unlearn.unlearning.contracts",
         "continue_training": "dfl_unlearn.engine.training.loop",
         "RngTree": "dfl_unlearn.rng",
@@ -298,6 +299,7 @@ __all__ = [  # noqa: RUF022
     "audits",
     "OutputPerturbation",
     "PeerState",
+    "ProtocolSupport",
     "Cost",
     "continue_training",
     "RngTree",
@@ -426,6 +428,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
     from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
     from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
+    from dfl_unlearn.unlearning.support import ProtocolSupport
     from dfl_unlearn.unlearning.train_from_linearized import train_ordinary
 
 

@@ -24,8 +24,9 @@ from dfl_unlearn.models.linearized_model import LinearizedModel
 from dfl_unlearn.simulation.folder.config_and_request_json import config_to_dict
 from dfl_unlearn.topology.time_varying.explicit_sequence import to_listed_schedule
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
-from dfl_unlearn.unlearning.declared_reads import declared_sources, visible_to
+from dfl_unlearn.unlearning.declared_reads import visible_to
 from dfl_unlearn.unlearning.protocol_json import form_of
+from dfl_unlearn.unlearning.support import support_of
 
 
 def identify_attempt(
@@ -90,7 +91,7 @@ def _public_provenance(run: TrainedRun) -> list[Any]:
 
 def _other_events(run: TrainedRun, protocol: UnlearningProtocol) -> list[Any]:
     """Describe the events besides rounds, joins and requests that change the input."""
-    reads, events = declared_sources(protocol), run.events
+    reads, events = support_of(protocol).reads, run.events
     kinds = {"settings", "replacement"}
     if reads is None or "unreleased state" in reads:
         kinds.add("erasure")
@@ -104,21 +105,21 @@ def _other_events(run: TrainedRun, protocol: UnlearningProtocol) -> list[Any]:
 
 def _describe_input_transforms(run: TrainedRun) -> list[Any]:
     """Describe the fixed input transformations: scale, features, linearization."""
-    data, model, found = run.data, run.model, list[Any]()
+    data, model, transforms = run.data, run.model, list[Any]()
     if options := (data.recipe or {}).get("features"):
-        found.append({name: options[name] for name in options if name != "cache"})
+        transforms.append({name: options[name] for name in options if name != "cache"})
     if data.preprocessing is not None and data.preprocessing.statistics:
-        found.append(sorted(data.preprocessing.statistics.items()))
+        transforms.append(sorted(data.preprocessing.statistics.items()))
     if data.feature_map is not None:
-        found.append(data.feature_map)
+        transforms.append(data.feature_map)
     if isinstance(model, LinearizedModel):
-        found.append([model.recipe, sha256(raw_bytes(model.point)).hexdigest()])
-    return found
+        transforms.append([model.recipe, sha256(raw_bytes(model.point)).hexdigest()])
+    return transforms
 
 
 def _may_use_unreleased_state(run: TrainedRun, protocol: UnlearningProtocol) -> bool:
     """Return whether an attempt may start from state that was never released."""
-    reads = declared_sources(protocol)
+    reads = support_of(protocol).reads
     reads_slots = reads is None or "unreleased state" in reads
     return (
         bool(run.personal)

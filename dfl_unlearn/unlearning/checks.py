@@ -13,6 +13,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.input_reconciliation import topology_after_request
 from dfl_unlearn.engine.messages.transport import Guard
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     MissingRecordError,
@@ -26,15 +27,12 @@ from dfl_unlearn.unlearning.compatibility import (
     check_trained_with_dp,
     check_training_supported,
 )
-from dfl_unlearn.unlearning.contracts import (
-    Outcome,
-    UnlearningProtocol,
-    label_of,
-)
+from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_owners_present,
 )
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
+from dfl_unlearn.unlearning.support import optional_method, run_check, support_of
 
 
 def check_before_training(
@@ -51,12 +49,8 @@ def check_before_training(
     topology_after_request(topology, config, request)
     check_training_supported(config, protocol, name)
     check_statistics_supported(model, protocol, name)
-    check_network = getattr(protocol, "check_network", None)
-    if check_network is not None:
-        check_network(topology, request)
-    check_model = getattr(protocol, "check_model", None)
-    if check_model is not None:
-        check_model(model, num_classes)
+    run_check(protocol, "check_network", topology, request)
+    run_check(protocol, "check_model", model, num_classes)
 
 
 def check_attempt(
@@ -68,16 +62,17 @@ def check_attempt(
     check_training_supported(run.config, protocol, name)
     check_statistics_supported(run.model, protocol, name)
     check_trained_with_dp(run.config, protocol, name)
-    kept = run.record.plan.parts if run.record is not None else frozenset()
-    needs: frozenset[str] = getattr(protocol, "needs", frozenset())
-    held = getattr(protocol, "held", None)
-    missing = needs - kept
+    recorded = run.record.plan.parts if run.record is not None else frozenset()
+    missing, held = (
+        support_of(protocol).needs - recorded,
+        optional_method(protocol, "held"),
+    )
     if missing and held is not None:
         missing -= held(run, request)
     if missing:
         raise MissingRecordError(
             f"record: must hold {', '.join(sorted(missing))} for {name}, got "
-            f"{', '.join(sorted(kept)) or 'nothing'}; "
+            f"{', '.join(sorted(recorded)) or 'nothing'}; "
             + (
                 "the training record was dropped by an earlier request, use "
                 "newton-fisher with scope='joint', or retrain"
@@ -90,20 +85,18 @@ def check_attempt(
             )
         )
     check_owners_present(run, request)
-    check = getattr(protocol, "check", None)
-    if check is not None:
-        check(run, request)
+    run_check(protocol, "check", run, request)
 
 
 def check_request_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> None:
     """Reject a request kind that the protocol does not support."""
-    kinds = getattr(protocol, "kinds", None)
+    kinds = support_of(protocol).kinds
     if kinds is not None and request.kind not in kinds:
         remedy = "use retrain"
         if request.coalesced and not request.is_records:
             remedy = "it cannot coalesce these requests, send them one after the other"
-        elif hasattr(protocol, "why_not"):
-            remedy = protocol.why_not(request.kind)
+        elif why_not := optional_method(protocol, "why_not"):
+            remedy = why_not(request.kind)
         raise UnsupportedRequestError(
             f"request: {label_of(protocol)} supports {', '.join(sorted(kinds))}, got "
             f"kind {request.kind!r}; {remedy}"
@@ -114,7 +107,8 @@ def pre_release_message_guard(
     ledger: PrivacyLedger, request: ForgetRequest, protocol: UnlearningProtocol
 ) -> Guard | None:
     """Return a guard that blocks messages before the release, if the scope needs it."""
-    if not getattr(protocol, "noised_only", False):
+    support = support_of(protocol)
+    if not support.noised_only:
         return None
     before = len(ledger.entries)
 
@@ -126,12 +120,8 @@ def pre_release_message_guard(
             for e in ledger.entries[before:]
         )
 
-    return Guard(
-        request_id=request.request_id,
-        released=released,
-        sums=getattr(protocol, "assume_secure_aggregation", False)
-        or getattr(protocol, "from_zero", False),
-    )
+    sums = support.sums_before_release
+    return Guard(request_id=request.request_id, released=released, sums=sums)
 
 
 def check_messages_guarded(outcome: Outcome, name: str) -> None:
@@ -146,8 +136,8 @@ def check_messages_guarded(outcome: Outcome, name: str) -> None:
         raise SensitivityUnprovenError(
             "certificate: must cover only messages that the transport blocked before "
             f"the release, got scope {certificate.scope!r} of {name} with an "
-            "unguarded log; set noised_only = True in the protocol and send through "
-            "run.transport()"
+            "unguarded log; declare supports = ProtocolSupport(noised_only=True) and "
+            "send through the ProtocolContext"
         )
 
 
@@ -158,13 +148,13 @@ def check_conditions_listed(outcome: Outcome, name: str) -> None:
         return
     # The distance to a unique minimum does not depend on the initial parameters.
     begun = not any(
-        known.name.startswith("distance to the exact")
-        for known in certificate.assumptions
+        assumption.name.startswith("distance to the exact")
+        for assumption in certificate.assumptions
     )
     stepped = certificate.epsilon != 0 and not certificate.covers_before
-    stepped = stepped and not getattr(outcome.protocol, "after_any_steps", False)
-    run = outcome.run
-    if getattr(outcome.protocol, "without_requester", False):
+    run, support = outcome.run, support_of(outcome.protocol)
+    stepped = stepped and not support.after_any_steps
+    if support.without_requester:
         run = without_departing_peer(run, outcome.request)
     conditions = run.conditions(outcome.request, start=begun, steps=stepped)
     for condition in conditions:
@@ -194,5 +184,10 @@ def check_custom_averaging(outcome: Outcome, name: str) -> None:
 
 def _record_plan_argument_text(protocol: UnlearningProtocol) -> str:
     """Return the source text of the argument for ``RecordPlan.for_protocols``."""
-    by_fields = isinstance(getattr(type(protocol), "needs", None), property)
-    return "protocol" if by_fields else type(protocol).__name__
+    try:
+        same = (
+            RecordPlan.for_protocols(type(protocol)).parts == support_of(protocol).needs
+        )
+    except TypeError:  # the class has no default instance
+        same = False
+    return type(protocol).__name__ if same else "protocol"

@@ -9,31 +9,14 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
-from dfl_unlearn.unlearning.requests.participants_under_churn import (
-    check_supports_faults,
-)
-
-_ONE_MODEL = frozenset(
-    {"at-peer", "newton-fisher", "rr-du", "projected-ascent", "certified-removal"}
-    | {"fast-retrain", "one-shot-newton", "fed-osd", "fed-quit", "negated-update"}
-)
-_SECOND_ORDER = "inverts the curvature of a sum over independent samples"
-_STORED_STEPS = "takes stored updates for sums of gradients, and adds noise to them"
-_WITHOUT_STATISTICS = {
-    "newton-fisher": _SECOND_ORDER,
-    "one-shot-newton": _SECOND_ORDER,
-    "fed-recovery": _STORED_STEPS,
-    "pdudt": _STORED_STEPS,
-}
+from dfl_unlearn.unlearning.support import run_check, support_of
 
 
 def check_statistics_supported(
     model: FlatModel, protocol: UnlearningProtocol, name: str
 ) -> None:
     """Reject a protocol that cannot correct running statistics."""
-    if model.statistics and (
-        why := _WITHOUT_STATISTICS.get(unlearners.name_of(protocol))
-    ):
+    if model.statistics and (why := support_of(protocol).refuses_statistics):
         raise UnsupportedModelError(
             f"model: must have no running statistics for {name}, which {why}, got "
             "batch normalization; use rr-du, fine-tune or retrain, or train with "
@@ -48,17 +31,17 @@ def incompatibility_reasons(config: SimulationConfig) -> dict[str, str]:
         Name -> reason; "" if the protocol supports the training. It may still reject
         a model, a topology or a request kind.
     """
-    found = {}
+    reasons = {}
     for name in unlearners:
         if required_field_names(unlearners.get(name)):
             continue  # it has no defaults to check
         protocol = unlearners.build(name)
-        found[name] = _missing_noise_reason(config, protocol, name)
+        reasons[name] = _missing_noise_reason(config, protocol, name)
         try:
             _check_compatible(config, protocol, name)
         except UnsupportedRequestError as error:
-            found[name] = str(error)
-    return found
+            reasons[name] = str(error)
+    return reasons
 
 
 def check_training_supported(
@@ -84,7 +67,7 @@ def check_trained_with_dp(
 def _missing_noise_reason(
     config: SimulationConfig, protocol: UnlearningProtocol, name: str
 ) -> str:
-    if config.private is not None or not getattr(protocol, "needs_private", False):
+    if config.private is not None or not support_of(protocol).needs_private:
         return ""
     return (
         f"run: must be trained by dp-gossip, got {type(config.trainer).__name__}; "
@@ -106,13 +89,15 @@ def _supported_protocols_hint(config: SimulationConfig) -> str:
 def _check_compatible(
     config: SimulationConfig, protocol: UnlearningProtocol, name: str
 ) -> None:
-    if config.local_layers and unlearners.name_of(protocol) in _ONE_MODEL:
+    support = support_of(protocol)
+    if config.local_layers and not support.serves_local_layers:
         raise UnsupportedRequestError(
             "request: a run with local_layers must be unlearned by training, got "
             f"{name}, which averages entire models; use retrain or fine-tune"
         )
-    if config.faults.unreliable:
-        check_supports_faults(protocol, name)
-    own = getattr(protocol, "check_training", None)
-    if own is not None:
-        own(config)
+    if config.faults.unreliable and not support.serves_faults:
+        raise UnsupportedRequestError(
+            f"protocol: must support a network with faults, got {name}, which assumes "
+            "that every peer is available; use newton-fisher, rr-du or retrain"
+        )
+    run_check(protocol, "check_training", config)

@@ -328,23 +328,8 @@ class Outcome:
 class UnlearningProtocol(Protocol):
     """Interface of a protocol: read a run and return every peer's new state.
 
-    A protocol may define these optional attributes:
-
-    * ``reads``: all that it reads, as a set of ``engine.run_events.Source``. Without
-      it, the protocol ends the guarantees of earlier requests and of private training.
-    * ``needs``: the required parts of the training record.
-    * ``kinds``: the supported request kinds.
-    * ``serves_faults``: whether networks with faults are supported; by default they
-      are rejected.
-    * ``claim``: the strongest possible certificate status.
-    * ``noised_only``: the transport blocks all messages before the request's noised
-      release. Required for any guarantee that covers all messages.
-    * ``after_any_steps``: the guarantee does not depend on how training took its steps.
-    * ``without_requester``: a departing peer does not participate; see
-      ``unlearning.requests.requester_departure``.
-    * ``label``: the name shown in tables.
-
-    It may also define these methods:
+    It acts through a ``ProtocolContext``. It may define ``supports``, a
+    ``ProtocolSupport``; ``label``, its name in tables; and these methods:
 
     * ``check(run, request)``: raise before anything changes.
     * ``check_model(model, num_classes)``, ``check_network(topology, request)`` and
@@ -489,16 +474,16 @@ def _format_test_metric(outcome: Outcome) -> str:
     """Format the mean test metric after, before and for the retrained reference."""
     run, members = outcome.run, outcome.topology.members
     work = float(outcome.state.params.numel()) * len(run.data.test)
-    told = []
+    scores = []
     if 0 < work <= _QUICK:
         params = personalized_params(outcome.state.params, outcome.personal)
-        told.append(f"{peer_scores(run.model, params, run.data)[members].mean():.4f}")
+        scores.append(f"{peer_scores(run.model, params, run.data)[members].mean():.4f}")
         if how := describe_test_subset(len(run.data.test), run.data.n):
-            told[0] += f" ({how})"
+            scores[0] += f" ({how})"
     for name, other in (("before", run), ("retrained", outcome.reference)):
-        known = other.history.final if other and other.history else None
-        if other is not None and known is not None and other.history_is_current:
-            last = known.accuracy[-1, members].mean()
+        final = other.history.final if other and other.history else None
+        if other is not None and final is not None and other.history_is_current:
+            last = final.accuracy[-1, members].mean()
             part = f" ({how})" if (how := describe_scored_test_samples(other)) else ""
-            told += [f"{name} {last:.4f}{part}"] if np.isfinite(last) else []
-    return ", ".join(told)
+            scores += [f"{name} {last:.4f}{part}"] if np.isfinite(last) else []
+    return ", ".join(scores)

@@ -6,9 +6,7 @@ everything, and is taken to have read it.
 """
 
 from dataclasses import replace
-from typing import get_args
 
-from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
 from dfl_unlearn.accounting.certified_release import record_release_without_noise
 from dfl_unlearn.accounting.ledger.entries import EVERYONE
@@ -23,17 +21,7 @@ from dfl_unlearn.engine.run_events import RunEvent, Source, later_events
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.privacy_spending import has_private_account
-
-
-def declared_sources(protocol: object) -> frozenset[Source] | None:
-    """Return the sources that a protocol declares, or None."""
-    reads = getattr(protocol, "reads", None)
-    if reads is None:
-        return None
-    validate.of_type((frozenset, set), why="a set of source names", reads=reads)
-    for source in reads:
-        validate.one_of(get_args(Source), reads=source)
-    return frozenset(reads)
+from dfl_unlearn.unlearning.support import support_of
 
 
 def holds_unreleased_state(state: PeerState, personal: Personal) -> bool:
@@ -44,10 +32,10 @@ def holds_unreleased_state(state: PeerState, personal: Personal) -> bool:
 
 def visible_to(protocol: object, run: TrainedRun) -> TrainedRun:
     """Return the run without the older state that a protocol has not declared."""
-    if "curvature" not in getattr(protocol, "needs", ()):
+    if "curvature" not in support_of(protocol).needs:
         # They contain the forget set, and this protocol would not reduce them.
         run = replace(run, personal=without_curvature_statistics(run.personal))
-    reads = declared_sources(protocol)
+    reads = support_of(protocol).reads
     if reads is None or not run.carried_out:
         return run
     if "training record" not in reads:
@@ -65,7 +53,7 @@ def visible_to(protocol: object, run: TrainedRun) -> TrainedRun:
 
 def sources_read(protocol: object, run: TrainedRun) -> frozenset[Source] | None:
     """Return the declared sources that a run has; None if none are declared."""
-    reads, run = declared_sources(protocol), visible_to(protocol, run)
+    reads, run = support_of(protocol).reads, visible_to(protocol, run)
     if reads is not None and run.record is None:
         reads -= {"training record"}
     if reads is not None and not holds_unreleased_state(run.state, run.personal):

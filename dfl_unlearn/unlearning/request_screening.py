@@ -19,6 +19,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.unlearning.support import optional_method
 
 if TYPE_CHECKING:
     from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
@@ -100,7 +101,7 @@ class Screening:
             )
         if self.max_delta is None:
             return
-        predict = getattr(protocol, "predicted_shift", None)
+        predict = optional_method(protocol, "predicted_shift")
         if predict is None:
             raise UnsupportedRequestError(
                 f"max_delta: must be None with {type(protocol).__name__}, which "

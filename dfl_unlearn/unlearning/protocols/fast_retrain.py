@@ -6,7 +6,6 @@ easy the problem is. This baseline gives retraining the solvers of ``newton-fish
 """
 
 from dataclasses import dataclass, replace
-from typing import ClassVar, Literal
 
 import torch
 from torch import Tensor
@@ -18,7 +17,6 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
-from dfl_unlearn.engine.run_events import Source
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
@@ -42,6 +40,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -60,7 +59,7 @@ class _FittedModel:
 
 @protocols.register("fast-retrain")
 @dataclass(frozen=True, kw_only=True)
-class FastRetrain:
+class FastRetrain(SupportAttributes):
     """Retrain from scratch with few gradients: by L-BFGS, or a random-walk token.
 
     A strongly convex model is solved from zero by L-BFGS, with one all-reduce for each
@@ -88,8 +87,9 @@ class FastRetrain:
     tolerance: float = NewtonFisher.residual_cap
     hops: int | None = None
 
-    claim: ClassVar[Literal["exact"]] = "exact"
-    reads: ClassVar[frozenset[Source]] = frozenset({"samples"})
+    supports = ProtocolSupport(
+        claim="exact", reads=frozenset({"samples"}), serves_local_layers=False
+    )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -25,18 +25,14 @@ References:
 
 import math
 from dataclasses import dataclass, replace
-from typing import ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.accounting.certificate import (
-    Assumption,
-    Certificate,
-    certify,
-)
+from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
@@ -46,7 +42,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.engine.run_events import TRAINS, Source
+from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
@@ -84,11 +80,12 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     continue_training_and_log,
 )
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @protocols.register("fine-tune")
 @dataclass(frozen=True, kw_only=True)
-class FineTune:
+class FineTune(SupportAttributes):
     """Continue training on the retain set; an epsilon adds noise and a certificate.
 
     Attributes:
@@ -129,9 +126,7 @@ class FineTune:
     disclose_m: bool = False
     learning_rate: float | Literal["restart", "last"] = "restart"
 
-    claim: ClassVar[Literal["certified"]] = "certified"
-    reads: ClassVar[frozenset[Source]] = TRAINS
-    without_requester: ClassVar[bool] = True
+    supports = ProtocolSupport(claim="certified", reads=TRAINS, without_requester=True)
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -15,7 +15,7 @@ References:
 
 import math
 from dataclasses import dataclass, replace
-from typing import ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 import torch
@@ -33,7 +33,7 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
 )
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run_events import TRAINS, Source
+from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.errors import (
@@ -55,6 +55,7 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     run_recovery_rounds,
 )
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _SAFE = 1 + 1e-9  # for the rounding of clipping and calibration
 _RESTART = (
@@ -65,7 +66,7 @@ _RESTART = (
 
 @protocols.register("noisy-fine-tune")
 @dataclass(frozen=True, kw_only=True)
-class NoisyFineTune:
+class NoisyFineTune(SupportAttributes):
     """Clip, add noise, train again: a certified restart at retraining's cost.
 
     Attributes:
@@ -105,10 +106,12 @@ class NoisyFineTune:
     noise_placement: Literal["one_source", "every_peer"] = "one_source"
     disclose_m: bool = False
 
-    claim: ClassVar[Literal["certified"]] = "certified"
-    reads: ClassVar[frozenset[Source]] = TRAINS
-    noised_only: ClassVar[bool] = True
-    after_any_steps: ClassVar[bool] = True  # the ball bounds any training result
+    supports = ProtocolSupport(
+        claim="certified",
+        reads=TRAINS,
+        noised_only=True,
+        after_any_steps=True,  # the ball bounds any training result
+    )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

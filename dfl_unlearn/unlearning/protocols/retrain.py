@@ -1,7 +1,6 @@
 """Retraining from scratch on the retain set: the reference for all other protocols."""
 
 from dataclasses import dataclass
-from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
@@ -9,7 +8,6 @@ from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run_events import Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
@@ -25,11 +23,12 @@ from dfl_unlearn.unlearning.requests.participants_under_churn import (
     membership_assumptions,
 )
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @protocols.register("retrain")
 @dataclass(frozen=True, kw_only=True)
-class Retrain:
+class Retrain(SupportAttributes):
     """Retrain all peers from scratch without the forget set; exact but expensive.
 
     In a network with faults, all remaining peers are notified first and the same faults
@@ -54,10 +53,12 @@ class Retrain:
     coupled: bool = True
     seed_offset: int = 0
 
-    claim: ClassVar[Literal["exact"]] = "exact"
-    reads: ClassVar[frozenset[Source]] = frozenset({"rounds"})
-    serves_faults: ClassVar[bool] = True
-    without_requester: ClassVar[bool] = True
+    supports = ProtocolSupport(
+        claim="exact",
+        reads=frozenset({"rounds"}),
+        serves_faults=True,
+        without_requester=True,
+    )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -23,24 +23,10 @@ from dfl_unlearn.engine.messages.faulty_transport import (
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.global_objective import training_residual
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import (
-    RefusedError,
-    UnknownPeerError,
-    UnsupportedRequestError,
-)
+from dfl_unlearn.errors import RefusedError, UnknownPeerError
 from dfl_unlearn.unlearning.certificates.shared_assumptions import format_peers
-from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
 T = TypeVar("T")
-
-
-def check_supports_faults(protocol: UnlearningProtocol, name: str) -> None:
-    """Reject a protocol that does not support networks with faults."""
-    if not getattr(protocol, "serves_faults", False):
-        raise UnsupportedRequestError(
-            f"protocol: must support a network with faults, got {name}, which assumes "
-            "that every peer is available; use newton-fisher, rr-du or retrain"
-        )
 
 
 def check_owners_present(run: TrainedRun, request: ForgetRequest) -> None:

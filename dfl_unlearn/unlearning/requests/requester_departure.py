@@ -1,7 +1,7 @@
 """Requests whose requester leaves the network.
 
-A protocol that only trains does so on ``network_after``, and declares this with the
-class attribute ``without_requester``. In any other protocol the peer participates as a
+A protocol that only trains does so on ``network_after``, and declares this with
+``ProtocolSupport.without_requester``. In any other protocol the peer participates as a
 relay and leaves once the request is executed. Dropping its model reads no data, so the
 protocol's guarantee still holds. In both cases the objective is the mean over the
 remaining peers.
@@ -18,6 +18,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
+from dfl_unlearn.unlearning.support import support_of
 
 if TYPE_CHECKING:
     from dfl_unlearn.unlearning.contracts import Outcome
@@ -55,7 +56,7 @@ def drop_departed_peers(outcome: "Outcome") -> "Outcome":
     outcome = replace(
         outcome,
         state=outcome.state.without(left),
-        personal={i: kept for i, kept in outcome.personal.items() if i not in left},
+        personal={i: own for i, own in outcome.personal.items() if i not in left},
     )
     if not outcome.request.leaves:
         return outcome
@@ -64,7 +65,7 @@ def drop_departed_peers(outcome: "Outcome") -> "Outcome":
     if claim is not None:
         when = (
             "left first and does not participate"
-            if getattr(outcome.protocol, "without_requester", False)
+            if support_of(outcome.protocol).without_requester
             else "participates until the request is executed and then leaves"
         )
         claim = replace(

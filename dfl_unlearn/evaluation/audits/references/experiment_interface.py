@@ -34,6 +34,7 @@ from dfl_unlearn.registry import Registry
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
+from dfl_unlearn.unlearning.support import run_check
 
 
 class ZeroNoiseTree(RngTree):
@@ -242,9 +243,7 @@ def run_once_for_guarantee(
             "setting without training.faults"
         )
     view = setting.view(setting.run.state.params, setting.run.rng)
-    check = getattr(protocol, "check", None)
-    if check is not None:
-        check(view, setting.request)
+    run_check(protocol, "check", view, setting.request)
     outcome = protocol.unlearn(view, setting.request, view.rng)
     if outcome.certificate is None:
         raise UnsupportedRequestError(

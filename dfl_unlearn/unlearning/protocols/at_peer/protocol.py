@@ -27,10 +27,10 @@ from dataclasses import dataclass
 from typing import Literal
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run_events import CORRECTS, TRAINS, Source
+from dfl_unlearn.engine.run_events import CORRECTS, TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -56,6 +56,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.owner_only_variants import (
     ScaledVariant,
 )
 from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod, uses_of
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 __all__ = ["GOSSIP", "AtPeer", "without_noise"]
 _VARIANTS: Mapping[Reentry, type[RequesterVariant]] = {
@@ -72,7 +73,7 @@ _VARIANTS: Mapping[Reentry, type[RequesterVariant]] = {
 
 @protocols.register("at-peer")
 @dataclass(frozen=True, kw_only=True)
-class AtPeer(AtPeerFields):
+class AtPeer(AtPeerFields, SupportAttributes):
     """Run a single-model method at the owners of the forget set, then gossip.
 
     Attributes:
@@ -124,42 +125,29 @@ class AtPeer(AtPeerFields):
         return choose_variant(self).neighbours_method
 
     @property
-    def kinds(self) -> frozenset[ForgetKind]:
-        """Supported request kinds; ``peer`` only if no retain set is needed."""
-        return choose_variant(self).kinds
-
-    @property
-    def needs(self) -> frozenset[RecordPart]:
-        """Parts of the training record that the owners and neighbours need."""
-        return choose_variant(self).needs
-
-    @property
-    def reads(self) -> frozenset[Source]:
-        """What it reads; every method is given its peer's personal state."""
-        used = uses_of(self.method) | uses_of(self.neighbours_method)
-        if not used and self.reentry == "requester":
-            return TRAINS | {"unreleased state"}
+    def supports(self) -> ProtocolSupport:
+        """What it supports; every method is given its peer's personal state."""
+        variant = choose_variant(self)
+        used = uses_of(self.method) | uses_of(variant.neighbours_method)
+        reads = TRAINS if not used and self.reentry == "requester" else CORRECTS
         if "history" in used or self.reentry == "rewind_network":
-            return CORRECTS | {"unreleased state", "training record"}
-        return CORRECTS | {"unreleased state"}
+            reads |= {"training record"}
+        return ProtocolSupport(
+            kinds=variant.kinds,
+            reads=reads | {"unreleased state"},
+            needs=variant.needs,
+            claim=variant.claim,
+            serves_local_layers=False,
+        )
+
+    @property
+    def claim(self) -> Literal["exact", "certified"] | None:  # type: ignore[override]
+        """The strongest possible status; the class alone does not determine it."""
+        return self.supports.claim
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
-        """Return the record parts that the owners saved during an earlier request.
-
-        Args:
-            run: The trained run.
-            request: The resolved request.
-
-        Returns:
-            All of ``needs`` if every owner holds the method's saved state and no other
-            peer rewinds; otherwise the empty set.
-        """
+        """Return the parts of ``needs`` that all owners saved in an earlier request."""
         return choose_variant(self).held(run, request)
-
-    @property
-    def claim(self) -> Literal["exact", "certified"] | None:
-        """The strongest possible certificate status, for any number of peers."""
-        return choose_variant(self).claim
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject, before training, a model that the method or variant cannot use."""

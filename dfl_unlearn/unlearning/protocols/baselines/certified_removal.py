@@ -18,17 +18,13 @@ References:
 """
 
 from dataclasses import dataclass, replace
-from typing import ClassVar, Literal
 
 import numpy as np
 from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import (
-    Certificate,
-    certify,
-)
+from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
@@ -38,7 +34,7 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
@@ -66,6 +62,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     strong_convexity_assumptions,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _NAME = "certified-removal"
 _NOISE_OVER_L2 = 0.01
@@ -73,7 +70,7 @@ _NOISE_OVER_L2 = 0.01
 
 @baselines.register(_NAME)
 @dataclass(frozen=True, kw_only=True)
-class CertifiedRemoval(HiddenGradient):
+class CertifiedRemoval(HiddenGradient, SupportAttributes):
     """Newton steps with objective perturbation; gives a conditional certificate.
 
     Attributes:
@@ -98,8 +95,9 @@ class CertifiedRemoval(HiddenGradient):
     most_steps: int = 30
     noise_std: float | None = None
 
-    claim: ClassVar[Literal["certified"]] = "certified"
-    reads: ClassVar[frozenset[Source]] = CORRECTS
+    supports = ProtocolSupport(
+        claim="certified", reads=CORRECTS, serves_local_layers=False
+    )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

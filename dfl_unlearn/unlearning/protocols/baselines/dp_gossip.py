@@ -26,25 +26,23 @@ peer-level clipping.
 """
 
 from dataclasses import dataclass
-from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
-from dfl_unlearn.engine.run_events import TRAINS, Source
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import (
-    InvalidPrivacyParameterError,
-)
+from dfl_unlearn.errors import InvalidPrivacyParameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines import dp_gossip_certificate as claims
 from dfl_unlearn.unlearning.protocols.baselines import langevin
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @baselines.register("dp-gossip")
 @dataclass(frozen=True, kw_only=True)
-class DpGossipBaseline:
+class DpGossipBaseline(SupportAttributes):
     """Certify the unchanged models by the group privacy of ``dp-gossip`` training.
 
     Attributes:
@@ -69,15 +67,16 @@ class DpGossipBaseline:
     delta: float = 1e-5
     rounds: int = 0
 
-    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"samples", "class"})
-    claim: ClassVar[Literal["certified"]] = "certified"
-    reads: ClassVar[frozenset[Source]] = TRAINS
-    needs_private: ClassVar[bool] = True
-
     @property
-    def noised_only(self) -> bool:
-        """Whether no message is sent after the request."""
-        return self.rounds == 0
+    def supports(self) -> ProtocolSupport:
+        """What it supports with these hyperparameters."""
+        return ProtocolSupport(
+            kinds=frozenset({"samples", "class"}),
+            reads=TRAINS,
+            claim="certified",
+            needs_private=True,
+            noised_only=self.rounds == 0,
+        )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

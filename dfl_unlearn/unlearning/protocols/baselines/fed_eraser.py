@@ -16,22 +16,20 @@ References:
 """
 
 from dataclasses import dataclass, replace
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import (
     sample_gradients_in_rounds,
     sample_gradients_per_round,
 )
-from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
@@ -49,11 +47,12 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @baselines.register("fed-eraser")
 @dataclass(frozen=True, kw_only=True)
-class FedEraser:
+class FedEraser(SupportAttributes):
     """Retrain without a peer, using calibrated stored updates; no certificate.
 
     Attributes:
@@ -77,10 +76,12 @@ class FedEraser:
     calibration: float = 0.5
     recovery_rounds: int = 0
 
-    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
-    reads: ClassVar[frozenset[Source]] = CORRECTS | {"training record"}
-    needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
-    without_requester: ClassVar[bool] = True
+    supports = ProtocolSupport(
+        kinds=frozenset({"peer"}),
+        reads=CORRECTS | {"training record"},
+        needs=frozenset({"initial_state"}),
+        without_requester=True,
+    )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -20,7 +20,6 @@ References:
 """
 
 from dataclasses import dataclass, replace
-from typing import ClassVar
 
 import numpy as np
 import torch
@@ -34,7 +33,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
@@ -62,6 +61,7 @@ from dfl_unlearn.unlearning.requests.recovery_message_log import (
     log_cost_without_training,
     retain_set_engine_setup,
 )
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 DEFAULT_RATE = 3.0
 """Learning rate relative to training's; chosen by ``experiments/tune_baselines.py``."""
@@ -91,7 +91,7 @@ class FedOsd(RecoveringBaseline):
     rounds: int = 10
     learning_rate: float | None = None
 
-    reads: ClassVar[frozenset[Source]] = CORRECTS
+    supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

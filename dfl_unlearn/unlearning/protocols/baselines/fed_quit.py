@@ -13,7 +13,6 @@ References:
 """
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -23,7 +22,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
@@ -39,6 +38,7 @@ from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     StepResult,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 _LEAST_SCALE = 1e-8  # a model of zeros still needs a positive rate
 
@@ -69,7 +69,7 @@ class FedQuit(RecoveringBaseline):
     reach: float = 1.0
     epochs: int = 1
 
-    reads: ClassVar[frozenset[Source]] = CORRECTS
+    supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -20,22 +20,21 @@ References:
 """
 
 from dataclasses import dataclass, replace
-from typing import ClassVar
 
 import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
+    STORED_STEPS,
     check_config_replayable,
     check_updates_replayable,
     mix_local_models,
@@ -44,11 +43,12 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
 )
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @baselines.register("fed-recovery")
 @dataclass(frozen=True, kw_only=True)
-class FedRecovery:
+class FedRecovery(SupportAttributes):
     """Subtract a peer's stored residuals and continue training; no certificate.
 
     Attributes:
@@ -66,9 +66,12 @@ class FedRecovery:
 
     recovery_rounds: int = 5
 
-    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
-    reads: ClassVar[frozenset[Source]] = CORRECTS | {"training record"}
-    needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
+    supports = ProtocolSupport(
+        kinds=frozenset({"peer"}),
+        reads=CORRECTS | {"training record"},
+        needs=frozenset({"initial_state"}),
+        refuses_statistics=STORED_STEPS,
+    )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -14,7 +14,6 @@ References:
 import math
 from bisect import bisect_left
 from dataclasses import dataclass
-from typing import ClassVar, Literal
 
 import numpy as np
 
@@ -24,9 +23,9 @@ from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.bounds.langevin import last_iterate_sensitivity
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
-from dfl_unlearn.engine.run_events import TRAINS, Source
+from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
@@ -51,13 +50,14 @@ from dfl_unlearn.unlearning.protocols.baselines.dp_gossip_certificate import (
     forget_counts_by_owner,
     group_rdp_curve,
 )
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _LEAST_EPSILON = 1e-6  # 0 would be mistaken for exact retraining
 
 
 @baselines.register("langevin")
 @dataclass(frozen=True, kw_only=True)
-class Langevin:
+class Langevin(SupportAttributes):
     """Continue noisy training on the retain set until a target epsilon is reached.
 
     The run must be a convex model trained by ``DpGossip(rate=1)`` with a small enough
@@ -80,10 +80,12 @@ class Langevin:
     delta: float = 1e-5
     most_rounds: int = 10_000
 
-    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"samples", "class"})
-    claim: ClassVar[Literal["certified"]] = "certified"
-    reads: ClassVar[frozenset[Source]] = TRAINS
-    needs_private: ClassVar[bool] = True
+    supports = ProtocolSupport(
+        kinds=frozenset({"samples", "class"}),
+        claim="certified",
+        reads=TRAINS,
+        needs_private=True,
+    )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -16,13 +16,12 @@ References:
 """
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
@@ -41,6 +40,7 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
     continue_training_and_log,
 )
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 DEFAULT_FACTOR = 4.0
 """Kappa in a round of its own; chosen by ``experiments/tune_baselines.py``."""
@@ -73,7 +73,7 @@ class NegatedUpdate(RecoveringBaseline):
     factor: float | None = None
     within_round: bool = False
 
-    reads: ClassVar[frozenset[Source]] = CORRECTS
+    supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

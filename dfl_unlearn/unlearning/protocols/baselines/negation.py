@@ -15,7 +15,7 @@ from typing import ClassVar
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run_events import TRAINS, Source
+from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
@@ -25,6 +25,7 @@ from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
     StepResult,
 )
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 
 @baselines.register("negation")
@@ -50,7 +51,7 @@ class Negation(RecoveringBaseline):
     layers: tuple[str, ...] = ()
 
     recovery_share: ClassVar[float] = 0.5
-    reads: ClassVar[frozenset[Source]] = TRAINS
+    supports = ProtocolSupport(reads=TRAINS)
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -19,19 +19,17 @@ References:
 """
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 import scipy.sparse as sp
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, baselines
@@ -40,10 +38,12 @@ from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     StepResult,
 )
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
+    STORED_STEPS,
     check_config_replayable,
     check_updates_replayable,
     replayed_updates,
 )
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 Floats = NDArray[np.float64]
 
@@ -69,9 +69,12 @@ class Pdudt(RecoveringBaseline):
         (0, None)
     """
 
-    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
-    reads: ClassVar[frozenset[Source]] = CORRECTS | {"training record"}
-    needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
+    supports = ProtocolSupport(
+        kinds=frozenset({"peer"}),
+        reads=CORRECTS | {"training record"},
+        needs=frozenset({"initial_state"}),
+        refuses_statistics=STORED_STEPS,
+    )
 
     def why_not(self, kind: str) -> str:
         """Return advice for a request that is not for one whole peer."""

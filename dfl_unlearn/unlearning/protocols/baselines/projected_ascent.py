@@ -15,7 +15,6 @@ References:
 
 import math
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 import torch
@@ -24,9 +23,9 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.noise.clip_and_add_noise import project_ball_
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
@@ -41,13 +40,14 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     run_recovery_rounds,
 )
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _UNTRAINED = 10
 
 
 @baselines.register("projected-ascent")
 @dataclass(frozen=True, kw_only=True)
-class ProjectedAscent:
+class ProjectedAscent(SupportAttributes):
     """Maximize a peer's loss within a ball around the others' model; no certificate.
 
     Attributes:
@@ -73,8 +73,9 @@ class ProjectedAscent:
     batch_size: int = 64
     recovery_rounds: int = 1
 
-    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
-    reads: ClassVar[frozenset[Source]] = CORRECTS
+    supports = ProtocolSupport(
+        kinds=frozenset({"peer"}), reads=CORRECTS, serves_local_layers=False
+    )
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -23,13 +23,14 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     run_recovery_rounds,
 )
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
+from dfl_unlearn.unlearning.support import SupportAttributes
 
 StepResult = tuple[Tensor, Cost, Mapping[str, float | str]]
 """Models after an unlearning step, ``(N, P)`` or one for all; its cost; diagnostics."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class RecoveringBaseline:
+class RecoveringBaseline(SupportAttributes):
     """An unlearning step, followed by training on the retain set; no certificate."""
 
     recovery_rounds: int | None = None

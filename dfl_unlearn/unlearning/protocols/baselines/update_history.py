@@ -34,6 +34,8 @@ from dfl_unlearn.engine.trainers.dsgd_assumptions import (
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.tracing.state_reconstruction import Replay
 
+STORED_STEPS = "takes stored updates for sums of gradients, and adds noise to them"
+"""Why these updates cannot correct running statistics."""
 _HARMLESS: tuple[Gap, ...] = ("steps", "rounding", "augmentation", "updates")
 
 
@@ -102,10 +104,10 @@ def check_config_replayable(
     config: SimulationConfig, name: str, why: str = "replays its updates"
 ) -> None:
     """Apply the part of ``check_updates_replayable`` that needs only the config."""
-    for gap, found in deviations_from_dsgd(config).items():
+    for gap, deviation in deviations_from_dsgd(config).items():
         if gap not in _harmless(config):
             raise UnsupportedRequestError(
-                f"training: must be d-sgd for {name}, which {why}, got {found}"
+                f"training: must be d-sgd for {name}, which {why}, got {deviation}"
             )
 
 

@@ -34,13 +34,11 @@ not to a finite retraining run.
 """
 
 from dataclasses import dataclass
-from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
@@ -57,11 +55,12 @@ from dfl_unlearn.unlearning.protocols.newton.requester_only_variant import (
     RequesterAloneVariant,
 )
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import NewtonVariant
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @protocols.register("newton-fisher")
 @dataclass(frozen=True, kw_only=True)
-class NewtonFisher(NewtonFields):
+class NewtonFisher(NewtonFields, SupportAttributes):
     """Newton correction of all peers' models, released with calibrated noise.
 
     Certified for strongly convex models (linear or linearized, l2 > 0). For neural
@@ -158,24 +157,20 @@ class NewtonFisher(NewtonFields):
         ('certified', 0.5)
     """
 
-    claim: ClassVar[Literal["certified"]] = "certified"
-    serves_faults: ClassVar[bool] = True
-
     @property
-    def noised_only(self) -> bool:
-        """Whether the transport blocks messages until the noised release."""
-        return self.views
-
-    @property
-    def reads(self) -> frozenset[Source]:
-        """What it reads; with ``secret_state`` also the models before earlier noise."""
+    def supports(self) -> ProtocolSupport:
+        """What it supports with these hyperparameters."""
         secret = self.state_policy == "secret_state"
-        return CORRECTS | {"unreleased state"} if secret else CORRECTS
-
-    @property
-    def needs(self) -> frozenset[RecordPart]:
-        """Parts of the training record that the protocol needs."""
-        return frozenset({"training_residual"} if self.alone else ())
+        return ProtocolSupport(
+            reads=CORRECTS | {"unreleased state"} if secret else CORRECTS,
+            needs=frozenset({"training_residual"} if self.alone else ()),
+            claim="certified",
+            serves_faults=True,
+            serves_local_layers=False,
+            refuses_statistics="inverts the curvature of a sum over independent samples",
+            noised_only=self.views,
+            sums_before_release=self.assume_secure_aggregation or self.from_zero,
+        )
 
     @property
     def _variant(self) -> NewtonVariant:

@@ -8,13 +8,13 @@ result. The stored statistics, the bound and the exact variant are ours; see
 
 import math
 from dataclasses import dataclass, replace
-from typing import ClassVar, Literal
+from typing import Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training import curvature_statistics as stored
 from dfl_unlearn.engine.training.pausable_stopwatch import untimed
@@ -30,6 +30,7 @@ from dfl_unlearn.unlearning.protocols.one_shot.noisy_variants import (
     StoredHessianVariant,
     StoredStatisticsVariant,
 )
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _LARGEST_CAP = 0.06
 _CAP_AT_UNIT_L2 = 6e-4
@@ -37,7 +38,7 @@ _CAP_AT_UNIT_L2 = 6e-4
 
 @protocols.register("one-shot-newton")
 @dataclass(frozen=True, kw_only=True)
-class OneShotNewton:
+class OneShotNewton(SupportAttributes):
     """One correction at the requester, from stored curvature, then one broadcast.
 
     The requester reads the forget set and statistics stored at the end of training; no
@@ -80,23 +81,26 @@ class OneShotNewton:
     residual_cap: float | None = None
     noise_mode: NoiseMode = "simulated"
 
-    claim: ClassVar[Literal["certified"]] = "certified"
-    reads: ClassVar[frozenset[Source]] = CORRECTS | {"unreleased state"}
-    needs: ClassVar[frozenset[RecordPart]] = frozenset({"curvature"})
-
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         validate.one_of(("joint", "view_joint"), scope=self.scope)
         self._as_newton_fisher(1.0)
 
     @property
-    def noised_only(self) -> bool:
-        """Whether the transport blocks messages until the noised release."""
-        return self.scope == "view_joint"
+    def supports(self) -> ProtocolSupport:
+        """What it supports with these hyperparameters."""
+        return ProtocolSupport(
+            reads=CORRECTS | {"unreleased state"},
+            needs=frozenset({"curvature"}),
+            claim="certified",
+            serves_local_layers=False,
+            refuses_statistics=NewtonFisher().supports.refuses_statistics,
+            noised_only=self.scope == "view_joint",
+        )
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
         """Return all of ``needs``: missing statistics are computed."""
-        return self.needs
+        return self.supports.needs
 
     def release(self, model: FlatModel) -> NewtonFisher:
         """Return the release hyperparameters for a model, with the cap filled in."""
@@ -112,7 +116,7 @@ class OneShotNewton:
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a model without statistics, or one that the scope cannot cover."""
         stored.check_model(model)
-        if self.noised_only and stored.statistics_kind(model) != "hessian":
+        if self.supports.noised_only and stored.statistics_kind(model) != "hessian":
             raise UnsupportedRequestError(
                 f"scope: must be 'joint' for {model!r}, got 'view_joint', which is for "
                 "the noised Newton step of a strongly convex model; leave it out"
@@ -124,7 +128,7 @@ class OneShotNewton:
         statistics = stored.Statistics.find_for_run(run)
         if statistics is None:
             stored.check_statistics_storable(run.model, run.data, run.config)
-            if self.noised_only:
+            if self.supports.noised_only:
                 raise UnsupportedRequestError(
                     "scope: must be 'joint' for a run without stored statistics, got "
                     "'view_joint'; computing them now sends sums over the forget set "
@@ -140,7 +144,7 @@ class OneShotNewton:
                 f"statistics that peer {statistics.holder} holds",
             ),
         ):
-            if applies and self.noised_only:
+            if applies and self.supports.noised_only:
                 raise UnsupportedRequestError(
                     f"scope: must be 'joint' for a request with {got}, got "
                     "'view_joint'; a message without noise is needed: leave it out"

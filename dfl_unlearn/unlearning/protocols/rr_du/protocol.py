@@ -32,12 +32,11 @@ retained data the exact and corrected steps use. Iterates are not projected onto
 """
 
 from dataclasses import dataclass
-from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
@@ -47,11 +46,12 @@ from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Watch
 from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @protocols.register("rr-du")
 @dataclass(frozen=True, kw_only=True)
-class RrDu(RrDuFields):
+class RrDu(RrDuFields, SupportAttributes):
     """Randomized-restart decentralized unlearning (RR-DU).
 
     A token carries a noised model on a random walk that restarts at the requester, and
@@ -141,17 +141,18 @@ class RrDu(RrDuFields):
         ('certified', 20)
     """
 
-    needs: ClassVar[frozenset[RecordPart]] = frozenset({"training_residual"})
-    claim: ClassVar[Literal["certified"]] = "certified"
-    serves_faults: ClassVar[bool] = True
-
     @property
-    def noised_only(self) -> bool:
-        """Whether nothing may be sent before the noised start."""
-        return (
-            self.certify == "retrain"
-            and self.calibration == "derived"
-            and self.release_noise_std != 0
+    def supports(self) -> ProtocolSupport:
+        """What it supports with these hyperparameters."""
+        assumed = self.delta0 == "assumed"  # the record proves nothing of later models
+        noised = self.calibration == "derived" and self.release_noise_std != 0
+        return ProtocolSupport(
+            reads=CORRECTS | {"training record"} if assumed else CORRECTS,
+            needs=frozenset({"training_residual"}),
+            claim="certified",
+            serves_faults=True,
+            serves_local_layers=False,
+            noised_only=noised and self.certify == "retrain",
         )
 
     @classmethod
@@ -182,14 +183,10 @@ class RrDu(RrDuFields):
             noise_constant=1.0,
         )
 
-    @property
-    def reads(self) -> frozenset[Source]:
-        """What it reads; a recorded residual proves nothing about later models."""
-        return CORRECTS | {"training record"} if self.delta0 == "assumed" else CORRECTS
-
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
         """Return the parts of ``needs`` not required: all, if the ball is used."""
-        return frozenset() if choose_variant(self, run).needs_record else self.needs
+        needed = choose_variant(self, run).needs_record
+        return frozenset() if needed else self.supports.needs
 
     def check_network(self, topology: Topology, request: ForgetRequest) -> None:
         """Reject a topology that the token cannot walk.

@@ -1,0 +1,119 @@
+"""What a protocol supports, needs and guarantees, as one record."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, Literal, get_args
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.forget import ForgetKind
+from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import Source
+
+Check = Literal["check", "check_model", "check_network", "check_training"]
+Query = Literal["held", "predicted_shift", "why_not"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProtocolSupport:
+    """What a protocol supports; its class attribute or property ``supports``.
+
+    Attributes:
+        kinds: The supported request kinds; None is all.
+        reads: All that it reads, from ``engine.run_events.Source``. With None, that is
+            what its ``ProtocolContext`` records. If it also reads the run directly,
+            it ends the guarantees of earlier requests and of private training.
+        needs: The required parts of the training record.
+        claim: The strongest possible certificate status.
+        serves_faults: Whether it supports networks with faults.
+        serves_local_layers: Whether it supports layers that are never averaged.
+        refuses_statistics: Why it cannot correct running statistics, as a clause that
+            follows "which"; "" if it can.
+        needs_private: Whether it relies on the noise of private training.
+        noised_only: Whether the transport blocks all messages before the noised
+            release. Any guarantee that covers all messages requires this.
+        sums_before_release: Whether all-reduces are exempt from that, because they
+            are hidden or depend only on the retain set.
+        after_any_steps: Whether its guarantee holds however training took its steps.
+        without_requester: Whether a departing peer leaves before the protocol begins.
+
+    Example:
+        >>> from dfl_unlearn import ProtocolSupport
+        >>> ProtocolSupport(kinds=frozenset({"peer"})).serves_faults
+        False
+    """
+
+    kinds: frozenset[ForgetKind] | None = None
+    reads: frozenset[Source] | None = None
+    needs: frozenset[RecordPart] = frozenset()
+    claim: Literal["exact", "certified"] | None = None
+    serves_faults: bool = False
+    serves_local_layers: bool = True
+    refuses_statistics: str = ""
+    needs_private: bool = False
+    noised_only: bool = False
+    sums_before_release: bool = False
+    after_any_steps: bool = False
+    without_requester: bool = False
+
+    def __post_init__(self) -> None:
+        """Validate the sources, on which the guarantees of other requests depend."""
+        if self.reads is not None:
+            why = "a set of source names"
+            validate.of_type((frozenset, set), why=why, reads=self.reads)
+            for source in self.reads:
+                validate.one_of(get_args(Source), reads=source)
+            object.__setattr__(self, "reads", frozenset(self.reads))
+
+
+class _FieldOfSupport:
+    """A field of ``supports`` as an attribute; a class stands for its defaults."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, protocol: Any, owner: Any) -> Any:
+        support = (owner if protocol is None else protocol).supports
+        if isinstance(support, property):
+            support = owner().supports
+        if (value := getattr(support, self._name)) is None:
+            raise AttributeError(self._name)
+        return value
+
+
+class SupportAttributes:
+    """The attributes in which released versions declare what a protocol supports."""
+
+    kinds = _FieldOfSupport()
+    reads = _FieldOfSupport()
+    needs = _FieldOfSupport()
+    claim = _FieldOfSupport()
+    serves_faults = _FieldOfSupport()
+    needs_private = _FieldOfSupport()
+    noised_only = _FieldOfSupport()
+    after_any_steps = _FieldOfSupport()
+    without_requester = _FieldOfSupport()
+
+
+_ATTRIBUTES = [name for name in vars(SupportAttributes) if not name.startswith("_")]
+
+
+def support_of(protocol: object) -> ProtocolSupport:
+    """Return a protocol's record; its own ``SupportAttributes`` take precedence."""
+    support = getattr(protocol, "supports", None)
+    own = {n: getattr(protocol, n) for n in _ATTRIBUTES if hasattr(protocol, n)}
+    if isinstance(support, ProtocolSupport):
+        return replace(support, **own)
+    sums = ("assume_secure_aggregation", "from_zero")
+    own["sums_before_release"] = any(getattr(protocol, n, False) for n in sums)
+    return ProtocolSupport(**own)
+
+
+def optional_method(protocol: object, name: Check | Query) -> Callable[..., Any] | None:
+    """Return one of the optional methods of ``UnlearningProtocol``, or None."""
+    return getattr(protocol, name, None)
+
+
+def run_check(protocol: object, name: Check, *arguments: object) -> None:
+    """Call one of a protocol's checks, if it has it."""
+    if (check := optional_method(protocol, name)) is not None:
+        check(*arguments)
