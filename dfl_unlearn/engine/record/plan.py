@@ -66,9 +66,12 @@ class RecordPlan:
         """
         needs: frozenset[RecordPart] = frozenset()
         for protocol in protocols:
-            found: Any = getattr(protocol, "needs", frozenset())
             # If needs depends on the fields, a class stands for its default instance.
-            needs |= protocol().needs if isinstance(found, property) else found
+            declared = [getattr(protocol, name, None) for name in ("supports", "needs")]
+            if any(isinstance(each, property) for each in declared):
+                protocol = protocol()
+            support = getattr(protocol, "supports", None)
+            needs |= getattr(protocol, "needs", getattr(support, "needs", frozenset()))
         return cls(parts=needs)
 
     def checkpoint_rounds(self, rounds: int, state_bytes: int) -> tuple[int, ...]:
