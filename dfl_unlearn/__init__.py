@@ -157,6 +157,7 @@ _TOPICS = {
             "dfl_unlearn.evaluation.audits.references.output_perturbation"
         ),
         "PeerState": "dfl_unlearn.engine.state",
+        "ProtocolContext": "dfl_unlearn.unlearning.context",
         "ProtocolSupport": "dfl_unlearn.unlearning.support",
         "Cost": "dfl_unlearn.unlearning.contracts",
         "continue_training": "dfl_unlearn.engine.training.loop",
@@ -299,6 +300,7 @@ __all__ = [  # noqa: RUF022
     "audits",
     "OutputPerturbation",
     "PeerState",
+    "ProtocolContext",
     "ProtocolSupport",
     "Cost",
     "continue_training",
@@ -401,6 +403,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.tracing.peer_influence import influence
     from dfl_unlearn.tracing.reach_time_summary import Reach
     from dfl_unlearn.unlearning.apply import unlearn
+    from dfl_unlearn.unlearning.context import ProtocolContext
     from dfl_unlearn.unlearning.contracts import Cost, Outcome, methods, protocols
     from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
     from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer

@@ -40,6 +40,7 @@ from dfl_unlearn.unlearning.arguments import (
     warn_of_ambiguities,
 )
 from dfl_unlearn.unlearning.attempt_identity import (
+    has_plain_settings,
     identify_attempt,
     protocol_settings_json,
 )
@@ -58,8 +59,9 @@ from dfl_unlearn.unlearning.contracts import (
     request_event,
     unlearners,
 )
-from dfl_unlearn.unlearning.cost import add_communication_cost
+from dfl_unlearn.unlearning.cost import add_communication_cost, incomplete_cost_notes
 from dfl_unlearn.unlearning.declared_reads import (
+    WatchedRun,
     charge_older_state_read,
     charge_samples_read,
     visible_to,
@@ -82,6 +84,7 @@ from dfl_unlearn.unlearning.requests.requester_departure import (
 from dfl_unlearn.unlearning.requests.residual_influence import (
     mark_still_influenced_peers,
 )
+from dfl_unlearn.unlearning.support import support_of
 
 if TYPE_CHECKING:
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -160,7 +163,7 @@ def unlearn(
     if screening is not None:
         validate.of_type(Screening, screening=screening)
     labels = run.topology.labels
-    said = warn_of_ambiguities(asked, labels, run.data)
+    warned = warn_of_ambiguities(asked, labels, run.data)
     requests = _unique_requests([one.numbered(labels) for one in asked], run)
     if not requests:
         return empty_request_outcome(
@@ -193,23 +196,23 @@ def unlearn(
         left = len(requests) - number - 1
         if left and outcome.status == "held_for_review":
             note = f"{left} later requests in the list were not executed"
-            return replace(outcome, notes=(*said, note, *outcome.notes))
+            return replace(outcome, notes=(*warned, note, *outcome.notes))
         if left:
             run = outcome.as_run()
-    return replace(outcome, notes=(*said, *outcome.notes)) if said else outcome
+    return replace(outcome, notes=(*warned, *outcome.notes)) if warned else outcome
 
 
 def _unique_requests(
     requests: list[ForgetRequest], run: TrainedRun
 ) -> list[ForgetRequest]:
     """Drop repeated requests, so that each id is executed once."""
-    found: dict[str, ForgetRequest] = {}
-    kept = []
+    by_id: dict[str, ForgetRequest] = {}
+    unique = []
     done = {(past.request_id, *sorted(past.rows)) for past in run.carried_out}
     for request in requests:
         name = request.request_id
         carried = (name, *request.peers) in done
-        if carried or (name and found.setdefault(name, request) != request):
+        if carried or (name and by_id.setdefault(name, request) != request):
             raise InvalidForgetSetError(
                 f"request_id: must be new for another request, got {name!r}, "
                 + (
@@ -218,9 +221,9 @@ def _unique_requests(
                     else "twice in one list; leave it out or choose another"
                 )
             )
-        if not name or found[name] is request:
-            kept.append(request)
-    return kept
+        if not name or by_id[name] is request:
+            unique.append(request)
+    return unique
 
 
 @dataclass
@@ -334,10 +337,13 @@ class _UnlearningAttempt:
         protocol, name = self.protocol, unlearners.name_of(self.protocol)
         guard = pre_release_message_guard(ledger, self.request, protocol)
         run = visible_to(protocol, self.run.replaced(ledger=ledger, guard=guard))
+        if support_of(protocol).reads is None and has_plain_settings(protocol):
+            run = WatchedRun.of(run)
         began = read_work_clock()
         with limited_threads(run.config.threads), phase(label_of(protocol)):
             outcome = protocol.unlearn(run, self.request, self.run.rng)
         cost = replace(outcome.cost, wall_seconds=read_work_clock() - began)
+        outcome = replace(outcome, reads=frozenset(WatchedRun.opened(run)[1]) or None)
         bad = ~outcome.state.params.isfinite().all(dim=1)
         if bool(bad.any()):
             raise NumericalError(
@@ -348,7 +354,7 @@ class _UnlearningAttempt:
         check_conditions_listed(outcome, name)
         check_custom_averaging(outcome, name)
         if ledger.ahead or not self.replays:  # earlier versions made no such entries
-            event = request_event(self.run, protocol)
+            event = request_event(self.run, protocol, outcome.reads)
             charge_older_state_read(
                 outcome.ledger, self.run, event, outcome.certificate
             )
@@ -364,7 +370,8 @@ class _UnlearningAttempt:
             outcome.cost, outcome.messages, run, request.requester
         )
         certificate = _add_common_certificate_notes(outcome.certificate, run, request)
-        outcome = replace(outcome, certificate=certificate, cost=cost)
+        notes = (*outcome.notes, *incomplete_cost_notes(cost, outcome.topology))
+        outcome = replace(outcome, certificate=certificate, cost=cost, notes=notes)
         return with_pairwise_exposure(outcome)
 
     def screen(self, outcome: Outcome) -> Outcome:

@@ -69,6 +69,15 @@ def protocol_settings_json(protocol: UnlearningProtocol) -> str:
     return json.dumps(form_of(protocol), sort_keys=True, default=repr)
 
 
+def has_plain_settings(protocol: UnlearningProtocol) -> bool:
+    """Return whether its fields are JSON values, and so hold no model or samples."""
+    try:
+        json.dumps(form_of(protocol))
+    except TypeError:
+        return False
+    return True
+
+
 def _public_provenance(run: TrainedRun) -> list[Any]:
     """Return the public information on how the run's state was produced."""
     data, model, schedule = run.data, run.model, run.config.schedule

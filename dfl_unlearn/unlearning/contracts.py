@@ -29,7 +29,7 @@ from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.preprocessed_module import with_preprocessing
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
-from dfl_unlearn.engine.run_events import RunEvent
+from dfl_unlearn.engine.run_events import RunEvent, Source
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import (
     HELD_OUT,
@@ -119,6 +119,8 @@ class Outcome:
         recovery: Accuracies and attack success after each recovery round, added by
             ``unlearn``. None for data without classes, for an empty request and for
             an outcome that was stored without a curve.
+        reads: What a protocol without declared ``reads`` has read, added by ``unlearn``
+            if its ``ProtocolContext`` recorded all of it; otherwise None.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
@@ -151,6 +153,7 @@ class Outcome:
     attempt: str = ""
     preparation: Cost | None = None
     recovery: RecoveryCurve | None = None
+    reads: frozenset[Source] | None = None
 
     @property
     def protocol_name(self) -> str:
@@ -286,7 +289,7 @@ class Outcome:
         if self.progress is not None:
             ahead = self.progress.end - self.state.round
         event = replace(
-            request_event(self.run, self.protocol),
+            request_event(self.run, self.protocol, self.reads),
             keeps_state=holds_unreleased_state(self.state, self.personal),
         )
         return self.run.replaced(
@@ -351,12 +354,16 @@ def label_of(protocol: UnlearningProtocol) -> str:
     return unlearners.name_of(protocol) if label is None else label
 
 
-def request_event(run: TrainedRun, protocol: UnlearningProtocol) -> RunEvent:
-    """Return the event of executing a request on a run, as known in advance."""
+def request_event(
+    run: TrainedRun,
+    protocol: UnlearningProtocol,
+    recorded: frozenset[Source] | None = None,
+) -> RunEvent:
+    """Return the event of a request; ``recorded`` is the outcome's ``reads``."""
     return RunEvent(
         kind="request",
         round=run.state.round,
-        reads=sources_read(protocol, run),
+        reads=recorded or sources_read(protocol, run),
         protocol=label_of(protocol),
     )
 

@@ -11,6 +11,7 @@ from dfl_unlearn.engine.messages.simulated_time import (
 if TYPE_CHECKING:
     from dfl_unlearn.engine.messages.log import MessageLog
     from dfl_unlearn.engine.trained_run import TrainedRun
+    from dfl_unlearn.topology.graph import Topology
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,4 +112,14 @@ def add_communication_cost(
             requester=requester,
             rounding=rounding,
         ),
+    )
+
+
+def incomplete_cost_notes(cost: Cost, topology: "Topology") -> tuple[str, ...]:
+    """Return a note if a protocol reports rounds, but has logged no message."""
+    if not cost.rounds or cost.messages or len(topology.members) < 2:
+        return ()
+    return (
+        f"the cost is incomplete: {cost.rounds} rounds but no messages, so bytes and "
+        "simulated time are too low; ProtocolContext.train counts them",
     )

@@ -2,10 +2,12 @@
 
 A protocol declares its sources in ``reads``; see ``engine.run_events.Source``. It is
 not given older state that it has not declared. One that declares nothing is given
-everything, and is taken to have read it.
+everything, and is taken to have read it, unless it reads only through its
+``ProtocolContext``; see ``WatchedRun``.
 """
 
 from dataclasses import replace
+from typing import Any
 
 from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
 from dfl_unlearn.accounting.certified_release import record_release_without_noise
@@ -24,6 +26,41 @@ from dfl_unlearn.engine.training.privacy_spending import has_private_account
 from dfl_unlearn.unlearning.support import support_of
 
 
+class WatchedRun(TrainedRun):
+    """A run that turns into an ordinary one as soon as it is read directly.
+
+    While it has not, a protocol has seen only what its ``ProtocolContext`` recorded,
+    and the topology, the settings and the random streams.
+    """
+
+    def __getattribute__(self, name: str) -> Any:
+        """Return an attribute; any but the public ones ends the watch."""
+        if name not in ("topology", "config", "rng", "__class__"):
+            WatchedRun.end(self)
+        return object.__getattribute__(self, name)
+
+    @staticmethod
+    def of(run: TrainedRun) -> TrainedRun:
+        """Return a watched copy of a run."""
+        watched = object.__new__(WatchedRun)
+        object.__getattribute__(watched, "__dict__").update(
+            vars(run), _log=(run, set())
+        )
+        return watched
+
+    @staticmethod
+    def opened(run: TrainedRun) -> tuple[TrainedRun, set[Source]]:
+        """Return the ordinary run, and the recorded sources if it is still watched."""
+        watched = type(run) is WatchedRun
+        return object.__getattribute__(run, "_log") if watched else (run, set())
+
+    @staticmethod
+    def end(run: TrainedRun) -> None:
+        """Note that a run was read directly."""
+        if type(run) is WatchedRun:
+            object.__setattr__(run, "__class__", TrainedRun)
+
+
 def holds_unreleased_state(state: PeerState, personal: Personal) -> bool:
     """Return whether the peers hold more than the models that they use."""
     stored = any(name != PINNED for own in personal.values() for name in own)
@@ -36,7 +73,12 @@ def visible_to(protocol: object, run: TrainedRun) -> TrainedRun:
         # They contain the forget set, and this protocol would not reduce them.
         run = replace(run, personal=without_curvature_statistics(run.personal))
     reads = support_of(protocol).reads
-    if reads is None or not run.carried_out:
+    return run if reads is None else without_older_state(run, reads)
+
+
+def without_older_state(run: TrainedRun, reads: frozenset[Source]) -> TrainedRun:
+    """Return the run without the state from before its requests, except ``reads``."""
+    if not run.carried_out:
         return run
     if "training record" not in reads:
         run = replace(run, record=None)

@@ -2,8 +2,9 @@
 
 What looks forgotten directly after an unlearning step often returns while the peers
 train on. The simulator measures this outside the protocol's clock and cost; no peer
-sees the result. Round 0 is the state from which the protocol's last stretch of training
-on the retain set starts, and the last point is the outcome's state.
+sees the result. Round 0 is the state from which the protocol first trains on the retain
+set, and the last point is the outcome's state. If it changes the models between two
+stages of training, the point between them shows the changed models.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -93,32 +94,32 @@ class RecoveryCurve:
 
     def to_json(self) -> dict[str, Any]:
         """Return the curve as JSON values; a series that was not measured is None."""
-        known = {k.replace("-", "_"): x.tolist() for k, x in self.by_metric().items()}
+        stored = {k.replace("-", "_"): x.tolist() for k, x in self.by_metric().items()}
         return {
             "rounds": self.rounds.tolist(),
-            **{name: known.get(name) for name in _SERIES},
+            **{name: stored.get(name) for name in _SERIES},
             "test_samples": self.test_samples,
             "peers": self.peers,
         }
 
     @classmethod
-    def from_json(cls, known: Mapping[str, Any]) -> "RecoveryCurve":
+    def from_json(cls, stored: Mapping[str, Any]) -> "RecoveryCurve":
         """Return the curve that ``to_json`` described.
 
         Args:
-            known: The JSON values.
+            stored: The JSON values.
 
         Raises:
             ValueError: If they do not describe a curve.
         """
-        sizes = {name: known[name] for name in ("test_samples", "peers")}
+        sizes = {name: stored[name] for name in ("test_samples", "peers")}
         validate.integer(at_least=0, **sizes)
-        rounds = np.array(known["rounds"])
+        rounds = np.array(stored["rounds"])
         if rounds.dtype.kind != "i" or rounds.ndim != 1:
             raise ValueError("a recovery curve whose rounds are not integers")
         series = {name: np.full(len(rounds), np.nan) for name in _SERIES}
-        for name in (name for name in _SERIES if known[name] is not None):
-            series[name] = x = np.array(known[name], dtype=np.float64)
+        for name in (name for name in _SERIES if stored[name] is not None):
+            series[name] = x = np.array(stored[name], dtype=np.float64)
             if x.shape != rounds.shape or not ((x >= 0) & (x <= 1)).all():
                 raise ValueError(f"a recovery curve without one {name} per round")
         return cls(rounds=rounds.astype(np.int64), **{**sizes, **series})
@@ -145,11 +146,13 @@ class RecoveryProbe:
         """Test samples, without those of classes that are unlearned entirely."""
         data = self._data
         labels, test = data.store.labels.numpy(), data.test
-        kept = np.ones(len(test), dtype=np.bool_)
+        counted = np.ones(len(test), dtype=np.bool_)
         if labels.ndim == 1:
-            kept = ~np.isin(test.labels.numpy(), data.vanished_classes(self.forgotten))
+            counted = ~np.isin(
+                test.labels.numpy(), data.vanished_classes(self.forgotten)
+            )
         size = len(test) if len(test) <= SMALL_TEST_SET else self._size
-        return _stratified(test, kept, size)
+        return _stratified(test, counted, size)
 
     @cached_property
     def _forget(self) -> TensorBatch:
@@ -174,12 +177,12 @@ class RecoveryProbe:
     def _joined(self) -> tuple[Tensor, Tensor, NDArray[np.int64]]:
         """Inputs, labels and series of all samples, so that one pass serves all."""
         sets = enumerate((self.test, self._forget, self._triggered))
-        found = {k: batch for k, batch in sets if batch is not None and len(batch)}
-        inputs = [batch.inputs for batch in found.values()]
+        batches = {k: batch for k, batch in sets if batch is not None and len(batch)}
+        inputs = [batch.inputs for batch in batches.values()]
         if len({x.dtype for x in inputs}) > 1:
             inputs = [as_float_inputs(x, self._dtype) for x in inputs]
-        labels = torch.cat([batch.labels for batch in found.values()])
-        series = np.repeat(list(found), [len(batch) for batch in found.values()])
+        labels = torch.cat([batch.labels for batch in batches.values()])
+        series = np.repeat(list(batches), [len(batch) for batch in batches.values()])
         return torch.cat(inputs), labels, series
 
     def measure(self, rows: Tensor) -> tuple[float, ...]:
@@ -223,8 +226,8 @@ class RecoveryRecorder:
         self._done = 0
 
     def begin(self, model: FlatModel, data: PeerData, state: PeerState) -> bool:
-        """Restart if the models were changed; ignore training on other data."""
-        run, latest = self._run, self._latest
+        """Continue the curve from a state; ignore training on other data."""
+        run = self._run
         if (
             (model.size, data.keep.shape) != (run.model.size, run.data.keep.shape)
             or state.n != run.data.n
@@ -233,8 +236,6 @@ class RecoveryRecorder:
             return False
         with untimed():
             self._latest = self._evaluated_rows(state)
-            if latest is None or not latest.params.equal(self._latest.params):
-                self._points, self._done = {}, 0
         return True
 
     def after_round(self, state: PeerState) -> None:

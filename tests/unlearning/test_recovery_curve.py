@@ -75,7 +75,7 @@ def test_recording_changes_neither_models_nor_cost(run):
     assert replace(plain.cost, wall_seconds=0) == replace(recorded.cost, wall_seconds=0)
 
 
-def test_any_protocol_gets_the_curve_of_its_last_training(run, monkeypatch):
+def test_any_protocol_gets_the_curve_of_all_its_stages(run, monkeypatch):
     plain = FineTune.unlearn
 
     def halve_between_trainings(self, run, request, rng):
@@ -87,7 +87,8 @@ def test_any_protocol_gets_the_curve_of_its_last_training(run, monkeypatch):
         return replace(outcome, state=state)
 
     monkeypatch.setattr(FineTune, "unlearn", halve_between_trainings)
-    assert unlearn(run, PEER, FineTune(rounds=4)).recovery.rounds.tolist() == [0, 1, 2]
+    curve = unlearn(run, PEER, FineTune(rounds=4)).recovery
+    assert curve.rounds.tolist() == list(range(7))
 
 
 def test_rounds_under_faults_are_recorded(run):

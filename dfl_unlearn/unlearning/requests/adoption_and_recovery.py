@@ -10,6 +10,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend_inputs import EngineSetup
@@ -141,6 +142,12 @@ def retrain_and_log(
         if stage.trains
     )
     return retrained, Cost(rounds=run.config.rounds, sample_gradients=gradients)
+
+
+def final_ledger_status(transport: Transport, status: str) -> str:
+    """Return the final ledger status: ``pending`` if a peer lacks the release."""
+    lacking = isinstance(transport, FaultyTransport) and not transport.current.all()
+    return "pending" if lacking and status in CLAIMED else status
 
 
 def restore_unreached_models(

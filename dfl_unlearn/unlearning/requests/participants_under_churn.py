@@ -13,7 +13,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.accounting.certificate import CLAIMED, Assumption
+from dfl_unlearn.accounting.certificate import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.faulty_transport import (
     SUMS,
@@ -41,12 +41,6 @@ def check_owners_present(run: TrainedRun, request: ForgetRequest) -> None:
             f"request: must be about peers of the network, got peer {gone[0]}, which "
             f"had left permanently by round {run.network_round}; its data left with it"
         )
-
-
-def final_ledger_status(transport: Transport, status: str) -> str:
-    """Return the final ledger status: ``pending`` if a peer lacks the release."""
-    open_ = isinstance(transport, FaultyTransport) and not transport.current.all()
-    return "pending" if open_ and status in CLAIMED else status
 
 
 def without_departed_peer_data(run: TrainedRun, left: NDArray[np.bool_]) -> TrainedRun:

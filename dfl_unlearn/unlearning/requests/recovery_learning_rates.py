@@ -4,11 +4,28 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
+from dfl_unlearn._core import validate
+from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 
 Rate = float | Literal["restart", "last"]
 
 _COOL_DOWN = 5  # the last 1 / _COOL_DOWN of the rounds decays a restarted rate
+
+
+def check_learning_rate(rate: Rate, config: SimulationConfig | None = None) -> None:
+    """Reject an invalid rate, or a number that the training cannot apply."""
+    if isinstance(rate, str):
+        validate.one_of(("restart", "last"), learning_rate=rate)
+        return
+    validate.number(learning_rate=rate, above=0, error=InvalidHyperparameterError)
+    if config is not None and not config.local.known:
+        raise UnsupportedRequestError(
+            "learning_rate: must be left out if external code takes the local steps, "
+            f"got {rate:g} with {type(config.local).__name__}; set the rate in that "
+            "code"
+        )
 
 
 def with_learning_rate(run: TrainedRun, rounds: int, rate: Rate) -> TrainedRun:

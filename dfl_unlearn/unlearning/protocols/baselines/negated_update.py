@@ -24,6 +24,7 @@ from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, baselines
@@ -109,9 +110,10 @@ class NegatedUpdate(RecoveringBaseline):
         if self.within_round:
             share = int(owners.sizes.sum()) / int(run.data.retained.sum())
             begun = PeerState(params=mean.expand(run.data.n, -1), round=run.state.round)
-            others, gradients = continue_training_and_log(
-                run, run.data.without(request), begun, 1, transport
-            )
+            with observing_rounds(None):
+                others, gradients = continue_training_and_log(
+                    run, run.data.without(request), begun, 1, transport
+                )
             start = mean + (1 - share) * (owners.mean_model(others.params) - mean)
             cost += Cost(rounds=1, sample_gradients=gradients)
         factor = DEFAULT_FACTOR / share if self.factor is None else self.factor

@@ -27,6 +27,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -111,7 +112,10 @@ class ProjectedAscent(SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the ascent and the recovery rounds."""
         data, transport = run.data.without(request), run.transport()
-        others, before = continue_training_and_log(run, data, run.state, 1, transport)
+        with observing_rounds(None):
+            others, before = continue_training_and_log(
+                run, data, run.state, 1, transport
+            )
         centre, owner = others.mean().to(others.params), request.requester
         if not run.topology.server:
             transport.all_reduce("mean model", centre.nbytes, owner)

@@ -57,6 +57,8 @@ from dfl_unlearn.unlearning.protocols.newton.requester_only_variant import (
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import NewtonVariant
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
+SECOND_ORDER = "inverts the curvature of a sum over independent samples"
+
 
 @protocols.register("newton-fisher")
 @dataclass(frozen=True, kw_only=True)
@@ -167,7 +169,7 @@ class NewtonFisher(NewtonFields, SupportAttributes):
             claim="certified",
             serves_faults=True,
             serves_local_layers=False,
-            refuses_statistics="inverts the curvature of a sum over independent samples",
+            refuses_statistics=SECOND_ORDER,
             noised_only=self.views,
             sums_before_release=self.assume_secure_aggregation or self.from_zero,
         )

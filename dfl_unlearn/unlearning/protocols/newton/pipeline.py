@@ -51,12 +51,12 @@ from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
 )
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
+    final_ledger_status,
     run_recovery_rounds,
 )
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     all_reduce_over_present_peers,
-    final_ledger_status,
     membership_assumptions,
 )
 

@@ -23,7 +23,10 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.protocols.newton import pipeline
-from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import (
+    SECOND_ORDER,
+    NewtonFisher,
+)
 from dfl_unlearn.unlearning.protocols.one_shot.exact_variant import unlearn_exactly
 from dfl_unlearn.unlearning.protocols.one_shot.noisy_variants import (
     StoredFactorsVariant,
@@ -94,7 +97,7 @@ class OneShotNewton(SupportAttributes):
             needs=frozenset({"curvature"}),
             claim="certified",
             serves_local_layers=False,
-            refuses_statistics=NewtonFisher().supports.refuses_statistics,
+            refuses_statistics=SECOND_ORDER,
             noised_only=self.scope == "view_joint",
         )
 

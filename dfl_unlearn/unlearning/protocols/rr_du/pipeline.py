@@ -26,10 +26,12 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_route import (
 )
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token, Watch
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    final_ledger_status,
+    run_recovery_rounds,
+)
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
-    final_ledger_status,
     next_round_with_requester,
     restrict_to_final_members,
     wait_for_requester,

@@ -1,0 +1,470 @@
+"""The peers while they execute one request; every protocol acts through them."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
+from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.certified_release import release
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
+from dfl_unlearn.engine.messages.transport import (
+    Dissemination,
+    multiples_after_broadcast,
+)
+from dfl_unlearn.engine.run_events import CORRECTS, Source
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    SensitivityUnprovenError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.output_perturbation import (
+    certify_output_perturbation,
+)
+from dfl_unlearn.unlearning.certificates.shared_assumptions import network_guarantee
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol, label_of
+from dfl_unlearn.unlearning.declared_reads import WatchedRun, without_older_state
+from dfl_unlearn.unlearning.local_peer import LocalPeer, Part
+from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_trainer_resumable,
+    continue_training_and_log,
+    final_ledger_status,
+    restore_unreached_models,
+    run_recovery_rounds,
+)
+from dfl_unlearn.unlearning.requests.correction_dilution import carry_round, gossip_once
+from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
+from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
+    Rate,
+    check_learning_rate,
+    restart_lr_schedule,
+)
+from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
+from dfl_unlearn.unlearning.support import support_of
+
+Work = float | Mapping[int, float] | NDArray[np.float64]
+
+
+class ProtocolContext:
+    """The peers of a run while a protocol executes one request on them.
+
+    It holds their models, counts gradients, messages, simulated time and the recovery
+    curve, and records what was read; ``outcome`` returns all that. Whenever models
+    change outside ``train``, momentum and the trainer's other state restart.
+
+    Args:
+        protocol: The protocol, for its name and its ``ProtocolSupport``.
+        run: The run that ``unlearn`` was given; it is not modified.
+        request: The resolved request.
+        rng: The random streams; None is the run's.
+
+    Attributes:
+        members: The peers that take part.
+        transport: Logs the messages for which there is no method here.
+
+    Example:
+        >>> from dfl_unlearn import FineTune, ForgetRequest, PeerData
+        >>> from dfl_unlearn import ProtocolContext, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> request = run.resolved(ForgetRequest.whole_peer(1))
+        >>> peers = ProtocolContext(FineTune(), run, request)
+        >>> peers.adopt(peers.models / 2)
+        >>> peers.train(3)
+        >>> len(peers.outcome().messages)
+        24
+    """
+
+    def __init__(
+        self,
+        protocol: UnlearningProtocol,
+        run: TrainedRun,
+        request: ForgetRequest,
+        rng: RngTree | None = None,
+    ) -> None:
+        """Start from the run's models, with nothing computed or sent."""
+        self._protocol, self._support = protocol, support_of(protocol)
+        self._given, self._sources = run, set[Source]()
+        if self._support.reads is None:
+            run, self._sources = WatchedRun.opened(run)
+            run = without_older_state(run, CORRECTS)
+        if self._support.without_requester:
+            run = without_departing_peer(run, request)
+        self._before = self._run = run
+        self._retain, self._state = run.data.without(request), run.state
+        self.request, self.rng = request, rng or run.rng
+        self.members: list[int] = run.topology.members.tolist()
+        self.transport, self._cost = run.transport(), Cost()
+        self._faulty = run.config.faults.unreliable
+        self._certificate: Certificate | None = None
+        self._replaced = self._has_broadcast = self._is_local = False
+        self._visits, self._awaits_models = 0, False
+
+    @property
+    def models(self) -> Tensor:
+        """A copy of every peer's flat parameter vector, shape ``(N, P)``."""
+        return self.state.params.clone()
+
+    @property
+    def state(self) -> PeerState:
+        """The models with their optimizer state and round; do not modify it."""
+        if not self._replaced:
+            self._read("models")
+        return self._state
+
+    @state.setter
+    def state(self, state: PeerState) -> None:
+        self._require("adopt", faults=True)
+        self._state, self._replaced, self._awaits_models = state, True, False
+
+    @property
+    def run(self) -> TrainedRun:
+        """The run of the peers that take part; what is read from it is not recorded."""
+        WatchedRun.end(self._given)
+        return self._run
+
+    @run.setter
+    def run(self, run: TrainedRun) -> None:
+        if run.data is not self._run.data:
+            self._retain = run.data.without(self.request)
+        self._run = run
+
+    @property
+    def retain(self) -> PeerData:
+        """The data of ``run`` without the forget set."""
+        WatchedRun.end(self._given)
+        return self._retain
+
+    @contextmanager
+    def local(self, peer: int | str) -> Iterator[LocalPeer]:
+        """Yield a peer's ``module`` and ``batches``; it then keeps the changed model.
+
+        That includes running statistics. In the block, dropout and torch's other random
+        numbers follow from the run's seed.
+        """
+        self._require("local")
+
+        def on_read(part: Part) -> None:
+            self._read("samples")
+            if part == "forget" and self._certificate is not None:
+                raise SensitivityUnprovenError(
+                    "part: must be 'retain' after the release, got 'forget', which "
+                    "its noise does not cover; read the forget set before release()"
+                )
+
+        index, state = self._run.topology.member(peer), self.state
+        self._visits += 1
+        rng = self.rng.child(f"local:{self.request.request_id}:{self._visits}")
+        local = LocalPeer(
+            self._run, self.request, index, state.params[index], rng, on_read
+        )
+        self._is_local = True
+        try:
+            with local._training():
+                yield local
+        finally:
+            self._is_local = False
+        model, gradients = local._result()
+        self.compute({index: gradients})
+        if not model.equal(state.params[index]):
+            self._state = PeerState(params=state.params.clone(), round=state.round)
+            self._state.params[index] = model
+
+    def train(self, rounds: int, learning_rate: Rate = "restart") -> None:
+        """Train on the retain set with the run's trainer; see ``FineTune``."""
+        self._require("train")
+        self._check_rounds(rounds)
+        check_learning_rate(learning_rate, self._run.config)
+        run = replace(self._run, state=self.state)
+        self._state, gradients = continue_training_and_log(
+            run,
+            self._retain,
+            run.state,
+            rounds,
+            self.transport,
+            rate=learning_rate if rounds else "last",
+        )
+        self.count(rounds=rounds, sample_gradients=gradients)
+
+    def adopt(self, models: Tensor) -> None:
+        """Replace the models by ``(N, P)``, or all by one ``(P,)``, at no cost."""
+        validate.of_type(Tensor, why="e.g. peers.models", models=models)
+        like = self._state.params
+        if models.shape not in (like.shape, like.shape[1:]):
+            raise InvalidArgumentError(
+                f"models: must have the shape {tuple(like.shape)} or that of a row, "
+                f"got {tuple(models.shape)}; pass one flat vector, or one per peer"
+            )
+        params = torch.empty_like(like).copy_(models.detach())
+        self.state = PeerState(params=params, round=self._state.round)
+        self.transport.correct()
+
+    def recover(self, models: Tensor, rounds: int, *, restart: bool = True) -> None:
+        """Adopt models and train; ``restart`` repeats the whole learning-rate decay.
+
+        Under faults it must follow the ``broadcast`` of these models, and peers that
+        have not received them do not take part.
+        """
+        self._require("recover without a broadcast", faults=self._has_broadcast)
+        self._check_rounds(rounds)
+        self.adopt(models)
+        old = replace(self._before.state, round=self._state.round)
+        run = replace(self._run, state=old)
+        run = restart_lr_schedule(run, rounds) if restart else run
+        self._state, gradients = run_recovery_rounds(
+            run, self._retain, self._state.params, rounds, self.transport
+        )
+        self.count(rounds=rounds, sample_gradients=gradients)
+
+    def gossip(self, rounds: int = 1) -> None:
+        """Average the models with the mixing matrix, without training."""
+        self._require("gossip", local_layers=False, schedule=False, column=False)
+        validate.integer(rounds=rounds, at_least=0, at_most=MAX_ROUNDS)
+        run, retain = self._run, self._retain
+        with recovery_by_round(run, retain, self.state) as record:
+            for _ in range(rounds):
+                carry_round(run, retain, self.transport, "mix")
+                self._state, _ = gossip_once(run, retain, self._state, "mix")
+                record(self._state)
+
+    def neighbours(self, peer: int | str) -> dict[int, Tensor]:
+        """Return the models, ``(P,)``, that a peer's neighbours send it, by sender."""
+        self._require("neighbours", local=True, local_layers=False, schedule=False)
+        network, params = self._run.topology, self.state.params
+        index = network.member(peer)
+        senders = [j for j in self.members if network.graph.has_edge(j, index)]
+        for sender in senders:
+            self.transport.send(sender, index, "model", params[sender].nbytes)
+        return {sender: params[sender].clone() for sender in senders}
+
+    def sum(self, values: Tensor, kind: str = "sum") -> Tensor:
+        """Return the sum of one value per peer, ``(N, ...)``, by an all-reduce."""
+        self._require("sum", local=True, local_layers=False)
+        validate.of_type(Tensor, why="with one row per peer", values=values)
+        if values.shape[:1] != (self._state.n,):
+            raise InvalidArgumentError(
+                f"values: must have one row for each of the {self._state.n} peers, got "
+                f"the shape {tuple(values.shape)}; stack them, with zeros for none"
+            )
+        requester = self.request.requester
+        root = requester if requester in self.members else self.members[0]
+        self.transport.all_reduce(kind, values[0].nbytes, root)
+        return values[self.members].double().sum(0).to(values.dtype)
+
+    def broadcast(
+        self,
+        source: int,
+        value: Tensor,
+        kind: str = "model",
+        *,
+        how: Dissemination = "tree",
+        nbytes: int | None = None,
+    ) -> Tensor:
+        """Send a value from one peer to all; under faults, only the corrected model.
+
+        Args:
+            source: The sending peer.
+            value: Any shape.
+            kind: Its name in the message log.
+            how: See ``Transport.broadcast``.
+            nbytes: Its size, if it is sent in another dtype.
+
+        Returns:
+            What each peer holds, shape ``(N, ...)``.
+        """
+        self._require("a second broadcast", faults=not self._has_broadcast, local=True)
+        self._require("broadcast", faults=True, local=True, local_layers=False)
+        network, name = self._run.topology, self.request.request_id
+        source, self._has_broadcast = network.member(source), True
+        self.transport.mark("charged")
+        self.transport.mark("released")
+        draws = self.rng.numpy("walk", who=source, request=name, draw=1)
+        self.transport.broadcast(source, kind, nbytes or value.nbytes, how, draws)
+        held = torch.from_numpy(multiples_after_broadcast(network, source, how))
+        return held.to(value).reshape(-1, *[1] * value.ndim) * value
+
+    def certify(
+        self,
+        *,
+        epsilon: float,
+        delta: float,
+        sensitivity: float,
+        reference: str,
+        proof: str = "",
+    ) -> Certificate:
+        """Return the certificate of one Gaussian ``release``, for the final models.
+
+        These may depend on the forget set only through the released value.
+
+        Args:
+            epsilon: Privacy loss, > 0.
+            delta: Failure probability, in (0, 1).
+            sensitivity: Public bound on the L2 distance between that value and the
+                reference, > 0. The noise is calibrated to it.
+            reference: What the value would be without the forget set, in words.
+            proof: Why the bound holds. Without it, the certificate is conditional.
+        """
+        return certify_output_perturbation(
+            self._run,
+            self.request,
+            label_of(self._protocol),
+            epsilon=epsilon,
+            delta=delta,
+            sensitivity=sensitivity,
+            reference=reference,
+            proof=proof,
+        )
+
+    def release(
+        self,
+        value: Tensor,
+        certificate: Certificate,
+        *,
+        part: GaussianRelease | None = None,
+        round: int = 0,
+    ) -> Tensor:
+        """Charge the ledger, add the certificate's noise, and give it to the outcome.
+
+        Args:
+            value: Any shape. Afterwards, all peers must ``adopt`` new models.
+            certificate: The guarantee, e.g. from ``certify``.
+            part: The mechanism of this value, if the certificate composes several.
+            round: Distinguishes these values in the ledger.
+
+        Returns:
+            The noised value.
+
+        Raises:
+            SensitivityUnprovenError: For a second value without ``part``.
+        """
+        if part is None and self._certificate is not None:
+            raise SensitivityUnprovenError(
+                "release: must be called once for a certificate, got a second value; "
+                "stack the values, and bound their joint sensitivity"
+            )
+        guarantee = network_guarantee(self._run, self.request, certificate)
+        ledger, rng = self._run.ledger, self.rng
+        noised = release(value, guarantee, ledger, rng, part=part, round=round).value
+        self._certificate, self._awaits_models = certificate, True
+        return noised
+
+    def compute(self, gradients: Work, *, hvps: Work = 0) -> None:
+        """Count per-sample gradients and Hessian-vector products outside ``local``.
+
+        Each is given by peer, as a mapping or of shape ``(N,)``, or is a total that the
+        peers share in proportion to their retained samples.
+        """
+
+        def by_peer(work: Work) -> NDArray[np.float64]:
+            if isinstance(work, Mapping):
+                return np.bincount([*work], [*work.values()], self._state.n)  # type: ignore[return-value]
+            if isinstance(work, np.ndarray):
+                return work
+            return split_work_over_peers(work, self._retain)
+
+        first, second = by_peer(gradients), by_peer(hvps)
+        self.transport.work(first + 2 * second)
+        self.count(sample_gradients=round(first.sum()), hvps=round(second.sum()))
+
+    def count(self, **amounts: Any) -> None:
+        """Add to fields of the ``Cost`` that no other method counts, e.g. ``hops``."""
+        self._cost += Cost(**amounts)
+
+    def outcome(
+        self, *, preparation: Mapping[str, Any] | None = None, **fields: Any
+    ) -> Outcome:
+        """Settle the ledger and return the result.
+
+        Args:
+            preparation: The ``Cost`` fields of precomputed statistics that were used.
+            **fields: Further fields of the ``Outcome``, e.g. ``info``, ``notes``,
+                ``trace``, or a ``certificate`` that needs no release.
+
+        Returns:
+            The outcome, with the peers' present models.
+
+        Raises:
+            SensitivityUnprovenError: If the peers still hold models from before the
+                release.
+        """
+        self._require("outcome", faults=True)
+        if self._awaits_models:
+            raise SensitivityUnprovenError(
+                "models: must be replaced after a release, got those from before it, "
+                "which have no noise; pass the noised ones to adopt() or recover()"
+            )
+        ledger, progress = self._run.ledger, progress_under_faults(self.transport)
+        if self._certificate is not None:
+            status = final_ledger_status(self.transport, self._certificate.status)
+            ledger.commit(self.request.request_id, status=status)
+        return Outcome(
+            run=self._given,
+            request=self.request,
+            protocol=self._protocol,
+            state=restore_unreached_models(self._before, self.state, self.transport),
+            cost=self._cost,
+            ledger=ledger,
+            messages=self.transport.log,
+            preparation=None if preparation is None else Cost(**preparation),
+            **{"certificate": self._certificate, "progress": progress, **fields},
+        )
+
+    def _read(self, source: Source) -> None:
+        """Record a source, or reject it if the protocol declares others."""
+        declared = self._support.reads
+        if declared is not None and source not in declared:
+            raise InvalidArgumentError(
+                f"reads: must include {source!r} for {label_of(self._protocol)}, got "
+                f"{sorted(declared)}; add it, or leave reads out"
+            )
+        self._sources.add(source)
+
+    def _check_rounds(self, rounds: int) -> None:
+        validate.integer(rounds=rounds, at_least=0, at_most=MAX_ROUNDS)
+        if rounds:
+            check_trainer_resumable(self._run.config, "rounds above 0")
+            self._read("rounds")
+
+    def _require(
+        self,
+        action: str,
+        *,
+        faults: bool = False,
+        local: bool = False,
+        local_layers: bool = True,
+        schedule: bool = True,
+        column: bool = True,
+    ) -> None:
+        """Reject an action in a situation whose flag is False."""
+        config, by_column = self._run.config, self._run.topology.stochastic == "column"
+        for supported, applies, situation, remedy in (
+            (local, self._is_local, "a local() block", "end the block first"),
+            (faults, self._faulty, "faults", "use one broadcast(), then recover()"),
+            (local_layers, config.local_layers, "local_layers", "use train()"),
+            (
+                schedule,
+                config.schedule is not None,
+                "a time-varying topology",
+                "use train()",
+            ),
+            (column, by_column, "column stochastic weights", "use train()"),
+        ):
+            if applies and not supported:
+                raise UnsupportedRequestError(
+                    f"protocol: must not use {action} with {situation}, got "
+                    f"{label_of(self._protocol)}, which does; {remedy}"
+                )

@@ -1,0 +1,134 @@
+"""One peer's model and samples, as a PyTorch module and batches."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    Dropout,
+    dropout_enabled,
+    training_mode_if_dropout,
+)
+from dfl_unlearn.models.modules.output_to_logits import extract_logits
+from dfl_unlearn.models.standalone_module import standalone_module
+from dfl_unlearn.rng import RngTree
+
+Part = Literal["forget", "retain"]
+
+
+class LocalPeer:
+    """A peer inside ``ProtocolContext.local``.
+
+    Attributes:
+        module: A copy of its model, in training mode. Every backward pass through the
+            outputs counts one gradient per sample.
+    """
+
+    def __init__(
+        self,
+        run: TrainedRun,
+        request: ForgetRequest,
+        peer: int,
+        params: Tensor,
+        rng: RngTree,
+        on_read: Callable[[Part], None],
+    ) -> None:
+        """Build the module; ``on_read`` is called before samples are handed out."""
+        if type(run.model) is not FlatModel:
+            raise UnsupportedModelError(
+                "model: must be an ordinary module for local(), got a "
+                f"{type(run.model).__name__}; differentiate run.model.loss, and count "
+                "the gradients with compute()"
+            )
+        self._run, self._request, self._peer = run, request, peer
+        self._params, self._rng, self._on_read = params, rng, on_read
+        self._order = rng.numpy("method", who=peer)
+        self._differentiated = self._drawn = 0
+        self.module: nn.Module = standalone_module(run.model, params)
+
+        def count(gradient: Tensor) -> None:
+            self._differentiated += len(gradient) if gradient.ndim else 1
+
+        # A function, since copies of the module would copy the object of a method.
+        def count_backward_pass(module: nn.Module, inputs: Any, answer: Any) -> None:
+            if (outputs := extract_logits(answer, module)).requires_grad:
+                outputs.register_hook(count)  # type: ignore[no-untyped-call]
+
+        self.module.register_forward_hook(count_backward_pass)
+        for layer in self.module.modules():
+            if isinstance(layer, Dropout):  # the zoo's layer would ignore eval()
+                layer.register_forward_hook(lambda m, x, y: y if m.training else x[0])
+
+    def batches(
+        self, part: Part, batch_size: int | None = None
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield inputs and labels of one shuffled pass over some of its samples.
+
+        Args:
+            part: ``forget`` or ``retain``. An empty part yields nothing.
+            batch_size: Samples per batch; None is training's. A last batch that is too
+                small for batch normalization joins the one before it.
+
+        Raises:
+            UnsupportedModelError: If a batch is too small for it nevertheless.
+        """
+        validate.one_of(("forget", "retain"), part=part)
+        if batch_size is not None:
+            validate.integer(batch_size=batch_size, at_least=1)
+        self._on_read(part)
+        data, least = self._run.data, self._run.model.least_batch
+        forgotten, own = self._request.mask(data), data.rows(self._peer)
+        chosen = forgotten if part == "forget" else data.keep & ~forgotten
+        rows = self._order.permutation(own.start + np.flatnonzero(chosen[own]))
+        if not len(rows):
+            return
+        size = batch_size or self._run.config.local.batch_size or len(rows)
+        dtype = next(self.module.parameters()).dtype
+        ends = list(range(size, len(rows) - least + 1, size))
+        for index in torch.from_numpy(rows).tensor_split(ends):
+            if len(index) < least and self.module.training:
+                raise UnsupportedModelError(
+                    f"batches: must have {least} samples for batch normalization, got "
+                    f"{len(index)} in the {part} set of peer {self._peer}; call "
+                    "local.module.eval() first"
+                )
+            self._drawn += len(index)
+            labels = data.store.labels[index]
+            labels = labels.to(dtype) if labels.is_floating_point() else labels
+            yield as_float_inputs(data.store.inputs[index], dtype), labels
+
+    @contextmanager
+    def _training(self) -> Iterator[None]:
+        """Enter training mode, with torch's random numbers from the run's streams."""
+        of_torch, of_zoo = (self._rng.torch("dropout", draw=k) for k in (0, 1))
+        device, statistics = self._params.device, bool(self._run.model.statistics)
+        with (
+            dropout_enabled(of_torch),
+            training_mode_if_dropout(self.module, device, statistics=statistics),
+            dropout_enabled(of_zoo),
+        ):
+            yield
+
+    def _result(self) -> tuple[Tensor, int]:
+        """Return the flat vector, ``(P,)``, and the number of per-sample gradients."""
+        model, params = self._run.model, self._params.clone()
+        named = model.named(params)
+        for name in model.segments:
+            named[name].copy_(self.module.get_parameter(name).detach())
+        model.statistics.write(dict(self.module.named_buffers()), named)
+        # Calls of single layers bypass the hook: then assume one pass per batch.
+        trained = any(each.grad is not None for each in self.module.parameters())
+        trained |= not params[: model.num_parameters].equal(
+            self._params[: model.num_parameters]
+        )
+        return params, self._differentiated or self._drawn * trained
