@@ -164,6 +164,7 @@ class OutcomeFolder:
                 "reference": reference,
                 "cost": asdict(outcome.cost),
                 **({"preparation": asdict(spent)} if spent else {}),
+                **({"reads": sorted(outcome.reads)} if outcome.reads else {}),
                 "trace": {k: v.tolist() for k, v in outcome.trace.items()},
                 "recovery": outcome.recovery and outcome.recovery.to_json(),
                 "info": dict(outcome.info),

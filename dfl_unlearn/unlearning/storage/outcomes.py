@@ -58,6 +58,7 @@ from dfl_unlearn.unlearning.storage.attempt_folders import (
     OutcomeFolder,
 )
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 _JOINT = ("joint", "view_joint", "transcript")
 
@@ -328,6 +329,7 @@ def _read_outcome(
     if any(values.dtype.kind not in "biuf" for values in trace.values()):
         raise ValueError("a trace with non-numeric values")
     curve = known.get("recovery")  # absent in older folders
+    reads = frozenset(known["reads"]) if "reads" in known else None
     return Outcome(
         run=run,
         request=request,
@@ -345,6 +347,7 @@ def _read_outcome(
         reference=_read_reference(folder, known["reference"], request, run),
         trace=trace,
         recovery=None if curve is None else RecoveryCurve.from_json(curve),
+        reads=ProtocolSupport(reads=reads).reads,  # validates the names
         info=known["info"],
         notes=tuple(known["notes"]),
         status=status,
