@@ -24,7 +24,7 @@ References:
 """
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
@@ -34,13 +34,10 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
-from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.state import PeerState
@@ -69,16 +66,16 @@ from dfl_unlearn.unlearning.certificates.rounding_margin import (
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
-    network_guarantee,
     pre_request_exposure,
     stacked_convexity_assumption,
     strong_convexity_assumptions,
 )
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
-    continue_training_and_log,
 )
+from dfl_unlearn.unlearning.requests.recovery_learning_rates import check_learning_rate
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
@@ -144,10 +141,7 @@ class FineTune(SupportAttributes):
         validate.number(residual_cap=self.residual_cap, above=0, error=wrong)
         validate.one_of(("independent",), noise_placement=self.noise_placement)
         validate.of_type(bool, disclose_m=self.disclose_m)
-        if isinstance(self.learning_rate, str):
-            validate.one_of(("restart", "last"), learning_rate=self.learning_rate)
-        else:
-            validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
+        check_learning_rate(self.learning_rate)
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject a trainer that cannot resume with this epsilon and learning rate."""
@@ -155,16 +149,10 @@ class FineTune(SupportAttributes):
         if self.epsilon is not None:
             check_is_dsgd(config, "epsilon: must be None")
         rate, local = self.learning_rate, config.local
-        if isinstance(rate, str):
-            return
-        if not local.known:
-            raise UnsupportedRequestError(
-                "learning_rate: must be left out if external code takes the local "
-                f"steps, got {rate:g} with {type(local).__name__}; set the rate in "
-                "that code"
-            )
+        check_learning_rate(rate, config)
         # The guarantee's reference, D-SGD's fixed point, depends on the learning rate.
-        if self.epsilon is not None and rate != local.learning_rate:
+        unchanged = isinstance(rate, str) or rate == local.learning_rate
+        if self.epsilon is not None and not unchanged:
             raise UnsupportedRequestError(
                 f"learning_rate: must be training's {local.learning_rate:g} with an "
                 f"epsilon, got {rate:g}; leave out learning_rate or epsilon"
@@ -174,11 +162,11 @@ class FineTune(SupportAttributes):
         """With an epsilon, require a known fixed point and enough privacy budget."""
         if self.epsilon is None:
             return
-        found = fixed_point_violations(run)
-        if found:
+        violations = fixed_point_violations(run)
+        if violations:
             raise UnsupportedRequestError(
                 f"epsilon: must be None for this run, got {self.epsilon:g} and a "
-                f"training whose {', '.join(found)} {SETTINGS}; leave epsilon out, or "
+                f"training whose {', '.join(violations)} {SETTINGS}; leave epsilon out, or "
                 "use newton-fisher or retrain"
             )
         FixedPointEquation(
@@ -198,24 +186,9 @@ class FineTune(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Train on the retain set; with an epsilon, add noise and certify."""
-        closed = without_departing_peer(run, request)
-        data, transport = run.data.without(request), closed.transport()
-        state, gradients = continue_training_and_log(
-            closed, data, closed.state, self.rounds, transport, rate=self.learning_rate
-        )
-        outcome = Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=state,
-            certificate=None,
-            cost=Cost(rounds=self.rounds, sample_gradients=gradients),
-            ledger=run.ledger,
-            messages=transport.log,
-        )
-        if self.epsilon is None:
-            return outcome
-        return release_and_certify(self, outcome, transport, rng)
+        peers = ProtocolContext(self, run, request, rng)
+        peers.train(self.rounds, self.learning_rate)
+        return peers.outcome() if self.epsilon is None else _release(self, run, peers)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -230,7 +203,6 @@ class DescentBounds:
             arithmetic; None if training does not contract.
         factor: q, the contraction factor of one round.
         rounding: Bound on the joint error of rounding all models to the dtype.
-        rows: Number of per-sample gradients in one evaluation of R.
     """
 
     start: float
@@ -239,7 +211,6 @@ class DescentBounds:
     predicted: float | None
     factor: float
     rounding: float
-    rows: int
 
     @property
     def evidence_note(self) -> tuple[str, ...]:
@@ -272,52 +243,40 @@ class DescentBounds:
             else equation.factor**rounds * start / equation.contraction,
             factor=equation.factor,
             rounding=2 * torch.finfo(params.dtype).eps * float(params.double().norm()),
-            rows=equation.rows,
         )
 
 
-def release_and_certify(
-    protocol: FineTune, tuned: Outcome, transport: Transport, rng: RngTree
-) -> Outcome:
+def _release(protocol: FineTune, run: TrainedRun, peers: ProtocolContext) -> Outcome:
     """Check the distance against the cap, then spend budget, add noise and certify."""
-    run, request, state = tuned.run, tuned.request, tuned.state
-    data = run.data.without(request)
+    request, state = peers.request, peers.state
     # The residual needs one more exchange of models, and its norm one all-reduce.
-    transport.exchange("training", run.model.size * state.params.element_size())
-    closed = without_departing_peer(run, request)
-    root = int(closed.topology.members[0]) if request.leaves else request.requester
-    transport.all_reduce("squared residual", 8, root)
-    descent = DescentBounds.of(
-        FixedPointEquation(closed, data), run.state, state, protocol.rounds
-    )
-    transport.work(split_work_over_peers(descent.rows, data))
+    peers.transport.exchange("training", state.params[0].nbytes)
+    root = peers.members[0] if request.leaves else request.requester
+    peers.transport.all_reduce("squared residual", 8, root)
+    equation = FixedPointEquation(peers.run, peers.retain)
+    descent = DescentBounds.of(equation, run.state, state, protocol.rounds)
+    peers.compute(equation.rows)
     _check_distance_within_cap(protocol, descent, state)
     assumptions = _assumptions(protocol, run, request, descent)
-    statement = _certificate(protocol, run, request, assumptions)
-    guarantee = network_guarantee(run, request, statement)
-    rows, certificate = release(state.params.double(), guarantee, run.ledger, rng)
-    run.ledger.commit(request.request_id)
-    peers, size = rows.shape
-    whole = math.sqrt(peers)
+    certificate = _certificate(protocol, run, request, assumptions)
+    rows = peers.release(state.params.double(), certificate)
+    peers.adopt(rows)
+    root_n, size = math.sqrt(state.n), run.model.size
     predicted: dict[str, float | str] = (
         {}
         if descent.predicted is None
         else {"descent_to_delete_bound": descent.predicted}
     )
-    return replace(
-        tuned,
-        state=PeerState(params=rows.to(state.params.dtype), round=state.round),
-        certificate=certificate,
+    return peers.outcome(
         evidence=Evidence.of(
             "fine-tune", request.request_id, assumptions, descent.evidence_note
         ),
-        cost=tuned.cost + Cost(sample_gradients=descent.rows),
         trace={"residual": np.array([descent.start, descent.end])},
         info={
             **predicted,
             "distance_bound": descent.distance,
-            "noise_norm": float((rows - state.params).norm()) / whole,
-            "model_norm": float(state.params.double().norm()) / whole,
+            "noise_norm": float((rows - state.params).norm()) / root_n,
+            "model_norm": float(state.params.double().norm()) / root_n,
             "expected_noise_norm": certificate.noise_std * math.sqrt(size),
         },
     )
