@@ -12,12 +12,9 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
-    restore_unreached_models,
-    retrain_and_log,
-)
-from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import retrain_and_log
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     announce_retraining,
     membership_assumptions,
@@ -98,22 +95,16 @@ class Retrain(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after training without the forget set."""
-        closed = without_departing_peer(run, request)
-        transport = closed.transport()
-        present = announce_retraining(run, request, transport)
-        data = present.data.without(request)
-        retrained, cost = retrain_and_log(closed, data, self.seed_offset, transport)
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=restore_unreached_models(run, retrained.state, transport),
-            certificate=retraining_certificate(run, request, transport),
-            cost=cost,
-            ledger=run.ledger,
-            messages=transport.log,
+        peers = ProtocolContext(self, run, request, rng)
+        data = announce_retraining(run, request, peers.transport).data.without(request)
+        retrained, gradients = retrain_and_log(
+            peers.run, data, self.seed_offset, peers.transport
+        )
+        peers.state = retrained.state
+        peers.count(rounds=run.config.rounds, sample_gradients=gradients)
+        return peers.outcome(
+            certificate=retraining_certificate(run, request, peers.transport),
             reference=retrained if self.coupled else None,
-            progress=progress_under_faults(transport),
         )
 
 

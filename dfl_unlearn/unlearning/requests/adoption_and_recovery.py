@@ -32,7 +32,6 @@ from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain
 from dfl_unlearn.simulation.training_cache.retrained_references import retrain_cached
-from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
     Rate,
@@ -119,8 +118,8 @@ def continue_training_and_log(
 
 def retrain_and_log(
     run: TrainedRun, data: PeerData, seed_offset: int, transport: Transport
-) -> tuple[TrainedRun, Cost]:
-    """Retrain from scratch on ``data``, under the faults of the original training."""
+) -> tuple[TrainedRun, int]:
+    """Retrain from scratch under the original faults; also count the gradients."""
     # The noise is fresh, so every retained sample pays for all rounds again.
     config = run.config
     key = spend_training_privacy_budget(run.ledger, config.private, config.rounds)
@@ -141,7 +140,7 @@ def retrain_and_log(
         for stage in retrained.stages()
         if stage.trains
     )
-    return retrained, Cost(rounds=run.config.rounds, sample_gradients=gradients)
+    return retrained, gradients
 
 
 def final_ledger_status(transport: Transport, status: str) -> str:
