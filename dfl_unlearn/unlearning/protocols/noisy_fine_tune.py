@@ -25,7 +25,6 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.certificate import Certificate, certify
-from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
@@ -46,13 +45,12 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
-    network_guarantee,
     pre_request_exposure,
 )
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
-    run_recovery_rounds,
 )
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
@@ -146,11 +144,11 @@ class NoisyFineTune(SupportAttributes):
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a run whose data would bypass the noise, or exceed the budget."""
-        known = run.model.condition
-        if known is not None and known.state == "violated":
+        condition = run.model.condition
+        if condition is not None and condition.state == "violated":
             raise SensitivityUnprovenError(
                 "model: must start independently of the peers' data for "
-                f"noisy-fine-tune, got {known.name} trained on it, which this noise "
+                f"noisy-fine-tune, got {condition.name} trained on it, which this noise "
                 "does not mask; train from fresh weights"
             )
         if run.config.private is not None and not run.keyed:
@@ -169,48 +167,33 @@ class NoisyFineTune(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Train from the clipped and noised model; all other state is dropped."""
-        data, transport = run.data.without(request), run.transport()
+        peers = ProtocolContext(self, run, request, rng)
         ball, size = ClippingBall.of(self, run), run.model.size
         source, models = None, run.state.params
         if self.noise_placement == "one_source":
-            source = int(np.flatnonzero(data.retained)[0])
+            source = int(np.flatnonzero(peers.retain.retained)[0])
             models = models[source, None]
         clipped = (models.double() - ball.centre) / ball.unit
         statistics = slice(run.model.num_parameters, None)  # they start afresh
         clipped[:, statistics] = 0
         for row in clipped:
             project_ball_(row, ball.radius)
-        statement = _certificate(self, run, request, ball, source)
-        guarantee = network_guarantee(run, request, statement)
-        noised, certificate = release(clipped, guarantee, run.ledger, rng)
+        noised = peers.release(clipped, _certificate(self, run, request, ball, source))
         if source is not None:
-            transport.broadcast(
-                source, "noised model", size * models.element_size(), "tree"
-            )
-        transport.correct()
+            peers.broadcast(source, noised[0].to(models), "noised model")
         noised[:, statistics] = 0
-        rows = (ball.centre + ball.unit * noised).expand(data.n, -1)
+        rows = (ball.centre + ball.unit * noised).expand(run.data.n, -1)
         rounds = run.config.rounds if self.rounds is None else self.rounds
-        state, gradients = run_recovery_rounds(
-            _with_fresh_schedule_and_noise(run, rounds, common=source is not None),
-            data,
-            rows,
-            rounds,
-            transport,
+        peers.run = _with_fresh_schedule_and_noise(
+            run, rounds, common=source is not None
         )
+        peers.state = peers.run.state  # at round 0
+        peers.recover(rows, rounds, restart=False)
+        peers.state = replace(peers.state, round=run.state.round + rounds)
         if isinstance(run.config.trainer, EventTrainer):  # events count from round 0
-            state = reset_trainer_state(state, run.config)
-        run.ledger.commit(request.request_id)
+            peers.state = reset_trainer_state(peers.state, run.config)
         share = ball.radius / (ball.release.noise_std * math.sqrt(size))
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=replace(state, round=run.state.round + rounds),
-            certificate=certificate,
-            cost=Cost(rounds=rounds, sample_gradients=gradients),
-            ledger=run.ledger,
-            messages=transport.log,
+        return peers.outcome(
             info={
                 "kept_share": share,
                 "noise_norm": float(
