@@ -34,7 +34,8 @@ from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidPrivacyParameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines import dp_gossip_certificate as claims
 from dfl_unlearn.unlearning.protocols.baselines import langevin
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
@@ -102,13 +103,5 @@ class DpGossipBaseline(SupportAttributes):
             return langevin.run_langevin_rounds(
                 self, run, request, rounds=self.rounds, delta=self.delta
             )
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=run.state,
-            certificate=claims.group_privacy_certificate(run, request, self.delta),
-            cost=Cost(),
-            ledger=run.ledger,
-            messages=run.transport().log,
-        )
+        certificate = claims.group_privacy_certificate(run, request, self.delta)
+        return ProtocolContext(self, run, request, rng).outcome(certificate=certificate)
