@@ -24,7 +24,6 @@ from dfl_unlearn.accounting.bounds.langevin import last_iterate_sensitivity
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
@@ -36,9 +35,8 @@ from dfl_unlearn.errors import (
     SensitivityUnprovenError,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.simulation.simulator import continue_training
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import (
-    Cost,
     Outcome,
     UnlearningProtocol,
     baselines,
@@ -72,7 +70,7 @@ class Langevin(SupportAttributes):
     Example:
         >>> from dfl_unlearn import Langevin
         >>> protocol = Langevin(epsilon=0.5)  # pass it to unlearn or compare
-        >>> protocol.claim
+        >>> protocol.supports.claim
         'certified'
     """
 
@@ -197,25 +195,12 @@ def run_langevin_rounds(
 ) -> Outcome:
     """Run further private rounds and record them in the ledger."""
     certificate = _certificate(label_of(protocol), run, request, rounds, delta)
-    data, transport = run.data.without(request), run.transport()
+    peers = ProtocolContext(protocol, run, request)
     # As for every release, the noise is keyed by the request id and the attempt's key.
-    draws = run.rng.child(request.request_id) if run.ledger.attempt else run.rng
-    drawing = run.replaced(rng=draws)
-    state, gradients = continue_training(drawing, data, run.state, rounds)
-    each = sample_gradients_per_round(data, run.config)
-    for _ in range(rounds):
-        transport.work(each)
-        transport.exchange("training", run.model.size * state.params.element_size())
-    return Outcome(
-        run=run,
-        request=request,
-        protocol=protocol,
-        state=state,
-        certificate=certificate,
-        cost=Cost(rounds=rounds, sample_gradients=gradients),
-        ledger=run.ledger,
-        messages=transport.log,
-    )
+    if run.ledger.attempt:
+        peers.run = run.replaced(rng=run.rng.child(request.request_id))
+    peers.train(rounds, "last")
+    return peers.outcome(certificate=certificate)
 
 
 def _certificate(
@@ -323,12 +308,12 @@ def _smoothness(run: TrainedRun, trainer: DpGossip) -> Assumption:
         raise _not_contractive_error(
             "inputs without a public norm bound", "norm_bound for the data"
         )
-    found = model.constants(radius, trainer.clip_norm).get("smoothness")
-    if found is None and model.label_loss == "squared-error":
+    smoothness = model.constants(radius, trainer.clip_norm).get("smoothness")
+    if smoothness is None and model.label_loss == "squared-error":
         raise _not_contractive_error(
             "clipped gradients of several targets", "one target"
         )
-    if found is None:
+    if smoothness is None:
         needed = float(model.constants(radius)["gradient_bound"].value)
         clipped = (
             "several labels' gradients" if model.label_columns else "softmax gradients"
@@ -337,7 +322,7 @@ def _smoothness(run: TrainedRun, trainer: DpGossip) -> Assumption:
             f"clip_norm={trainer.clip_norm:g}, which can clip {clipped}",
             f"a clip_norm of at least {1.001 * needed:.4g}",
         )
-    return found
+    return smoothness
 
 
 def _not_contractive_error(got: str, needed: str) -> SensitivityUnprovenError:
