@@ -26,16 +26,12 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
-from dfl_unlearn.accounting.certified_release import release
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     simulated_unit_noise,
 )
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run_events import CORRECTS
-from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidPrivacyParameterError,
@@ -55,13 +51,13 @@ from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGra
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
-    network_guarantee,
     owner_ledger_names,
     pre_request_exposure,
     release_recipients,
     strong_convexity_assumptions,
 )
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _NAME = "certified-removal"
@@ -129,17 +125,17 @@ class CertifiedRemoval(HiddenGradient, SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Give every peer the approximate minimizer of the perturbed objective."""
-        planned, transport = self._release(run), run.transport()
-        kept = network_objective(run, run.data.without(request))
+        peers = ProtocolContext(self, run, request, rng)
+        planned, objective = self._release(run), network_objective(run, peers.retain)
         tilted = _PerturbedObjective(
-            model=kept.model,
-            inputs=kept.inputs,
-            labels=kept.labels,
-            weights=kept.weights,
+            model=objective.model,
+            inputs=objective.inputs,
+            labels=objective.labels,
+            weights=objective.weights,
             noise=_preview_next_release_noise(run, request, planned, rng),
         )
         path = self._minimize(tilted, run.state.mean(), planned.sensitivity)
-        _log_all_reduces(transport, run, request, path)
+        _log_all_reduces(peers, path, objective.rows)
         noise, *capped, free = self.assumptions(planned.noise_std, path.residuals[-1])
         assumptions = [
             *strong_convexity_assumptions(run.model),
@@ -157,27 +153,12 @@ class CertifiedRemoval(HiddenGradient, SupportAttributes):
         # records.
         left = tilted.gradient(path.theta)
         statement = self._certificate(run, request, assumptions)
-        guarantee = network_guarantee(run, request, statement)
-        revealed, certificate = release(-left, guarantee, run.ledger, rng)
+        revealed = peers.release(-left, statement)
         # A release stored on another platform has that platform's rounding.
         assert relative_distance(tilted.noise - left, revealed) <= TOLERANCE
-        theta = path.theta.to(run.state.params)
-        transport.broadcast(request.requester, "model", theta.nbytes, "tree")
-        run.ledger.commit(request.request_id)
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=PeerState(params=theta.repeat(run.data.n, 1), round=run.state.round),
-            certificate=certificate,
+        peers.adopt(peers.broadcast(request.requester, path.theta.to(run.state.params)))
+        return peers.outcome(
             evidence=Evidence.of(_NAME, request.request_id, assumptions),
-            cost=Cost(
-                sample_gradients=path.gradients * kept.rows,
-                hvps=path.solver_iterations * kept.rows,
-                solver_iterations=path.solver_iterations,
-            ),
-            ledger=run.ledger,
-            messages=transport.log,
             trace={"gradient_norm": np.array(path.residuals)},
         )
 
@@ -261,17 +242,14 @@ def _preview_next_release_noise(
     return noise.noise_std * simulated_unit_noise(entries[0], (size,), rng)
 
 
-def _log_all_reduces(
-    transport: Transport, run: TrainedRun, request: ForgetRequest, path: NewtonPath
-) -> None:
+def _log_all_reduces(peers: ProtocolContext, path: NewtonPath, samples: int) -> None:
     """Log an all-reduce for the mean model, each gradient and each Hessian product."""
-    data, payload = run.data.without(request), path.theta.nbytes
-    rows = split_work_over_peers(int(data.retained.sum()), data)
-    transport.all_reduce("mean model", payload, request.requester)
-    for kind, count, work in (
-        ("gradient", path.gradients, rows),
-        ("curvature product", path.solver_iterations, 2 * rows),
-    ):
-        for _ in range(count):
-            transport.work(work)
-            transport.all_reduce(kind, payload, request.requester)
+    payload, root = path.theta.nbytes, peers.request.requester
+    peers.transport.all_reduce("mean model", payload, root)
+    for _ in range(path.gradients):
+        peers.compute(samples)
+        peers.transport.all_reduce("gradient", payload, root)
+    for _ in range(path.solver_iterations):
+        peers.compute(0, hvps=samples)
+        peers.transport.all_reduce("curvature product", payload, root)
+    peers.count(solver_iterations=path.solver_iterations)
