@@ -25,17 +25,15 @@ from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.messages.simulated_time import (
-    sample_gradients_in_rounds,
-    sample_gradients_per_round,
-)
+from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.state_reconstruction import Replay
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     LocalRounds,
     check_config_replayable,
@@ -44,9 +42,6 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     replayed_updates,
     weight_ratios_after_request,
 )
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
-from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
-from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -105,14 +100,12 @@ class FedEraser(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the calibrated updates."""
-        closed, data = without_departing_peer(run, request), run.data.without(request)
+        peers = ProtocolContext(self, run, request, rng)
         config = replace(run.config, local=self._calibration_steps(run.config.local))
-        short = replace(closed, data=data, config=config)
-        params, transport = Replay(run).initial.params, closed.transport()
-        steps, share = (
-            LocalRounds(short),
-            weight_ratios_after_request(run, short).to(params),
-        )
+        short = replace(peers.run, data=peers.retain, config=config)
+        params, steps = Replay(run).initial.params, LocalRounds(short)
+        share = weight_ratios_after_request(run, short).to(params)
+        work = sample_gradients_per_round(peers.retain, config)
         with limited_threads(config.blas_threads):
             for t, stored in enumerate(replayed_updates(run)):
                 if t % self.every:
@@ -122,42 +115,22 @@ class FedEraser(SupportAttributes):
                     update = _rescale_to_norms(
                         run.model, steps(t, params) - params, update
                     )
-                    transport.work(sample_gradients_per_round(data, config) * sampled)
+                    peers.compute(work * sampled)
                 # Use consecutive topologies of the schedule: every second one alone may
                 # not connect the peers.
                 params = mix_local_models(
                     short, t // self.every, params, params + update
                 )
                 network = short.schedule.at(t // self.every)
-                transport.exchange(
+                peers.transport.exchange(
                     "calibration", params[0].nbytes, network=network, clients=sampled
                 )
-        state, gradients = run_recovery_rounds(
-            restart_lr_schedule(closed, self.recovery_rounds),
-            data,
-            params,
-            self.recovery_rounds,
-            transport,
-        )
         calibrated = (run.state.round - 1) // self.every
-        lengths = calibrated * data.n * len(run.model.segments)
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=state,
-            certificate=None,
-            cost=Cost(
-                rounds=1 + calibrated + self.recovery_rounds,
-                sample_gradients=gradients
-                + sample_gradients_in_rounds(
-                    short.setup, range(self.every, run.state.round, self.every)
-                ),
-                record_bytes=params.nbytes + lengths * config.item_size,
-            ),
-            ledger=run.ledger,
-            messages=transport.log,
-        )
+        norms = calibrated * run.data.n * len(run.model.segments)
+        stored_bytes = params.nbytes + norms * config.item_size
+        peers.count(rounds=1 + calibrated, record_bytes=stored_bytes)
+        peers.recover(params, self.recovery_rounds)
+        return peers.outcome()
 
     def _calibration_steps(self, local: LocalSteps) -> LocalSteps:
         if not local.known:
