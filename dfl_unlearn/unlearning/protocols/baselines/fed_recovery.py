@@ -32,7 +32,8 @@ from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     STORED_STEPS,
     check_config_replayable,
@@ -41,8 +42,6 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     replayed_updates,
     weight_ratios_after_request,
 )
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
-from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -92,32 +91,23 @@ class FedRecovery(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after subtracting the residuals and recovering."""
-        data, params = run.data.without(request), run.state.params
+        peers = ProtocolContext(self, run, request, rng)
+        data, params = peers.retain, run.state.params
         excess = 1 - weight_ratios_after_request(run, replace(run, data=data))
         carried = torch.zeros_like(params, dtype=torch.float64)
         with limited_threads(run.config.blas_threads):
             for t, stored in enumerate(replayed_updates(run)):
                 carried = mix_local_models(run, t, carried, carried + excess * stored)
-        transport, kept = run.transport(), params.nbytes
+        transport, stored_bytes = peers.transport, params.nbytes
         if run.topology.server:
             transport.from_server("model", params[0].nbytes)
         else:
-            kept *= run.state.round
+            stored_bytes *= run.state.round
             for t in range(run.state.round):
                 network = run.schedule.at(t)
                 transport.exchange("residual", params[0].nbytes, network=network)
-        rounds = self.recovery_rounds
-        state, gradients = run_recovery_rounds(
-            restart_lr_schedule(run, rounds), data, params - carried, rounds, transport
-        )
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=state,
-            certificate=None,
-            cost=Cost(rounds=rounds, sample_gradients=gradients, record_bytes=kept),
-            ledger=run.ledger,
-            messages=transport.log,
-            info={"correction_norm": float(carried.norm()) / data.n**0.5},
+        peers.count(record_bytes=stored_bytes)
+        peers.recover(params - carried, self.recovery_rounds)
+        return peers.outcome(
+            info={"correction_norm": float(carried.norm()) / data.n**0.5}
         )
