@@ -31,16 +31,12 @@ from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     check_classifier,
     check_one_model,
 )
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
-    continue_training_and_log,
-    run_recovery_rounds,
-)
-from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _UNTRAINED = 10
@@ -111,38 +107,18 @@ class ProjectedAscent(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the ascent and the recovery rounds."""
-        data, transport = run.data.without(request), run.transport()
-        with observing_rounds(None):
-            others, before = continue_training_and_log(
-                run, data, run.state, 1, transport
-            )
-        centre, owner = others.mean().to(others.params), request.requester
+        peers = ProtocolContext(self, run, request, rng)
+        with observing_rounds(None):  # this round is not part of the recovery
+            peers.train(1, "last")
+        centre, owner = peers.state.mean().to(run.state.params), request.requester
         if not run.topology.server:
-            transport.all_reduce("mean model", centre.nbytes, owner)
+            peers.transport.all_reduce("mean model", centre.nbytes, owner)
         radius = _projection_radius(run.model, centre, rng)
-        theta, losses, rows = self._ascent(run, request, centre, radius, rng)
-        transport.work(np.array([float(rows)]), np.array([owner]))
-        transport.broadcast(owner, "model", centre.nbytes, "tree")
-        state, after = run_recovery_rounds(
-            restart_lr_schedule(run.replaced(state=others), self.recovery_rounds),
-            data,
-            theta.expand(data.n, -1),
-            self.recovery_rounds,
-            transport,
-        )
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=state,
-            certificate=None,
-            cost=Cost(
-                rounds=1 + self.recovery_rounds,
-                sample_gradients=before + rows + after,
-                steps_forget=len(losses),
-            ),
-            ledger=run.ledger,
-            messages=transport.log,
+        theta, losses, gradients = self._ascent(run, request, centre, radius, rng)
+        peers.compute({owner: gradients})
+        peers.count(steps_forget=len(losses))
+        peers.recover(peers.broadcast(owner, theta), self.recovery_rounds)
+        return peers.outcome(
             trace={"forget_loss": np.array(losses)},
             info={"radius": radius, "correction_norm": float((theta - centre).norm())},
         )
