@@ -29,17 +29,15 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
     check_classifier,
@@ -56,7 +54,10 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     mix_local_models,
 )
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
-from dfl_unlearn.unlearning.requests.recovery_learning_rates import with_learning_rate
+from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
+    restart_lr_schedule,
+    with_learning_rate,
+)
 from dfl_unlearn.unlearning.requests.recovery_message_log import (
     log_cost_without_training,
     retain_set_engine_setup,
@@ -121,20 +122,18 @@ class FedOsd(RecoveringBaseline):
         self.check_model(run.model, run.data.num_classes)
         check_one_model(run, "fed-osd")
 
-    def _step(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> StepResult:
-        owners, local = ForgetSetOwners(run, request, rng, transport), run.config.local
+    def _step(self, peers: ProtocolContext) -> StepResult:
+        run, owners, local = peers.run, ForgetSetOwners(peers), peers.run.config.local
+        request, transport = peers.request, peers.transport
         rate = self.learning_rate or DEFAULT_RATE * local.learning_rate
-        rule, data = optimizer_like(local, rate, decay=0.0), run.data.without(request)
-        kept = replace(with_learning_rate(run, self.rounds, rate), data=data)
-        train, each = LocalRounds(kept), sample_gradients_per_round(data, run.config)
+        rule, data = optimizer_like(local, rate, decay=0.0), peers.retain
+        on_retain = replace(with_learning_rate(run, self.rounds, rate), data=data)
+        train, each = (
+            LocalRounds(on_retain),
+            sample_gradients_per_round(data, run.config),
+        )
         model = mean = owners.mean_model(run.state.params)
-        cost, idle, gradients = Cost(rounds=self.rounds), 0, 0.0
+        idle, gradients = 0, 0.0
 
         def loss(params: Tensor, batch: TensorBatch) -> Tensor:
             return bounded_loss(run.model.predict(params, batch.inputs), batch.labels)
@@ -143,7 +142,7 @@ class FedOsd(RecoveringBaseline):
             others = train(t, model.expand(data.n, -1)) - model
             work = each * run.setup.participants(t)
             transport.work(work)
-            own, spent = owners.update(
+            own = owners.update(
                 model, loss, lambda _: rule, local.per_round(owners.sizes), round=t
             )
             held = (work > 0).astype(np.int64) + (owners.sizes > 0)
@@ -151,10 +150,11 @@ class FedOsd(RecoveringBaseline):
             if run.topology.server:
                 transport.from_server("model", model.nbytes)
             else:
-                transport.broadcast(request.requester, "model", model.nbytes, "tree")
+                peers.broadcast(request.requester, model)
             step = orthogonal_step(own, others)
-            model, cost, idle = model + step, cost + spent, idle + (not step.any())
+            model, idle = model + step, idle + (not step.any())
             gradients += float(work.sum())
+        peers.count(rounds=self.rounds, sample_gradients=round(gradients))
         info: dict[str, float | str] = {
             "learning_rate": rate,
             "correction_norm": float((model - mean).norm()),
@@ -164,18 +164,16 @@ class FedOsd(RecoveringBaseline):
                 f"{idle} of {self.rounds} unlearning rounds took no step: the update "
                 "on the forget set had no part orthogonal to the peers' updates."
             )
-        return model, cost + Cost(sample_gradients=round(gradients)), info
+        return model, info
 
-    def _recover(
-        self,
-        run: TrainedRun,
-        data: PeerData,
-        params: Tensor,
-        rounds: int,
-        transport: Transport,
-    ) -> tuple[PeerState, int]:
-        before, train = run.state.mean(), LocalRounds(replace(run, data=data))
-        state = start = PeerState(params=params.clone(), round=run.state.round)
+    def _recover(self, peers: ProtocolContext, models: Tensor, rounds: int) -> None:
+        peers.adopt(models)
+        state = start = replace(peers.state, round=peers.state.round + self.rounds)
+        run, data = (
+            restart_lr_schedule(replace(peers.run, state=start), rounds),
+            peers.retain,
+        )
+        before, train = peers.run.state.mean(), LocalRounds(replace(run, data=data))
         with recovery_by_round(run, data, start) as record:
             for t in range(start.round, start.round + rounds):
                 params = state.params
@@ -185,9 +183,11 @@ class FedOsd(RecoveringBaseline):
                 state = PeerState(params=mixed, round=t + 1)
                 record(state)
         setup = retain_set_engine_setup(run, data)
-        return state, log_cost_without_training(
-            setup, start, rounds, transport, kind="recovery"
+        gradients = log_cost_without_training(
+            setup, start, rounds, peers.transport, kind="recovery"
         )
+        peers.count(rounds=rounds, sample_gradients=gradients)
+        peers.state = state
 
 
 def bounded_loss(logits: Tensor, labels: Tensor) -> Tensor:

@@ -21,12 +21,11 @@ from torch.nn.functional import kl_div
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
@@ -89,14 +88,8 @@ class FedQuit(RecoveringBaseline):
         self.check_model(run.model, run.data.num_classes)
         check_one_model(run, "fed-quit")
 
-    def _step(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> StepResult:
-        owners = ForgetSetOwners(run, request, rng, transport)
+    def _step(self, peers: ProtocolContext) -> StepResult:
+        run, owners = peers.run, ForgetSetOwners(peers)
         mean = owners.mean_model(run.state.params)
         reach = self.reach * max(float(mean.square().mean().sqrt()), _LEAST_SCALE)
 
@@ -111,9 +104,9 @@ class FedQuit(RecoveringBaseline):
             return LocalOptimizer(kind="adam", learning_rate=rate)
 
         steps = self.epochs * run.config.local.batches(owners.sizes)
-        update, cost = owners.update(mean, divergence, adam, steps)
+        update = owners.update(mean, divergence, adam, steps)
         owners.distribute(mean)
-        return mean + update, cost, {"correction_norm": float(update.norm())}
+        return mean + update, {"correction_norm": float(update.norm())}
 
 
 def teacher(logits: Tensor, labels: Tensor) -> Tensor:

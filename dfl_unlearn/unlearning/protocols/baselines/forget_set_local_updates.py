@@ -10,14 +10,11 @@ from torch import Tensor
 
 from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, OptimizerKind
 
 Loss = Callable[[Tensor, TensorBatch], Tensor]
@@ -32,17 +29,11 @@ class ForgetSetOwners:
         sizes: Each peer's number of forgotten samples, shape ``(N,)``.
     """
 
-    def __init__(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> None:
-        """Find the owners' samples; their work and messages go to ``transport``."""
-        self._run, self._request = run, request
-        self._rng, self._transport = rng, transport
-        gone, data = request.mask(run.data), run.data
+    def __init__(self, peers: ProtocolContext) -> None:
+        """Find the owners' samples; ``peers`` counts their work and messages."""
+        self._peers, self._run, self._request = peers, peers.run, peers.request
+        request, data = peers.request, peers.run.data
+        gone = request.mask(data)
         own = {i: np.flatnonzero(gone[data.rows(i)]) for i in request.peers}
         self.rows = {i: data.offsets[i] + rows for i, rows in own.items() if len(rows)}
         self.sizes = np.zeros(data.n, dtype=np.int64)
@@ -52,7 +43,7 @@ class ForgetSetOwners:
         """Return the mean of all models; without a server this takes an all-reduce."""
         if not self._run.topology.server:
             root = self._request.requester
-            self._transport.all_reduce("mean model", params[0].nbytes, root)
+            self._peers.transport.all_reduce("mean model", params[0].nbytes, root)
         members = torch.tensor(self._run.topology.members)
         return params[members].double().mean(0).to(params)
 
@@ -64,13 +55,13 @@ class ForgetSetOwners:
         steps: NDArray[np.int64],
         *,
         round: int = 0,
-    ) -> tuple[Tensor, Cost]:
+    ) -> Tensor:
         """Return the mean of the owners' updates, weighted by their sample counts.
 
         Owner i takes ``steps[i]`` steps from ``start`` with ``optimizer(steps[i])``, in
         batches of the run's size. ``round`` keys their order.
         """
-        total, cost = torch.zeros_like(start), Cost()
+        total = torch.zeros_like(start)
         store, work = self._run.data.store, np.zeros(len(self.sizes))
         for owner, rows in self.rows.items():
             leaf, count = start.clone().requires_grad_(), int(steps[owner])
@@ -81,14 +72,14 @@ class ForgetSetOwners:
                 step_optimizer(rule)
                 work[owner] += len(index)
             total += len(rows) / int(self.sizes.sum()) * (leaf.detach() - start)
-            cost += Cost(sample_gradients=int(work[owner]), steps_forget=count)
-        self._transport.work(work)
+            self._peers.count(steps_forget=count)
+        self._peers.compute(work)
         total[self._run.model.num_parameters :] = 0  # weight decay skips the statistics
-        return total, cost
+        return total
 
     def distribute(self, model: Tensor) -> None:
         """Log the messages that sum the owners' updates and spread the result."""
-        transport, root = self._transport, self._request.requester
+        transport, root = self._peers.transport, self._request.requester
         if self._run.topology.server:
             transport.to_server("forget update", model.nbytes, list(self.rows))
             transport.from_server("model", model.nbytes)
@@ -100,7 +91,7 @@ class ForgetSetOwners:
     def _batches(self, owner: int, round: int) -> Iterator[Tensor]:
         """Yield the store indices of batches, reshuffled in every epoch."""
         name, rows = self._request.request_id, self.rows[owner]
-        draws = self._rng.numpy("method", who=owner, request=name, round=round)
+        draws = self._peers.rng.numpy("method", who=owner, request=name, round=round)
         size = self._run.config.local.batch_size or len(rows)
         while True:
             yield from torch.from_numpy(draws.permutation(rows)).split(size)

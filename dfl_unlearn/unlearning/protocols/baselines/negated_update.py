@@ -20,14 +20,12 @@ from dataclasses import dataclass
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run_events import CORRECTS
-from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
     check_one_model,
@@ -39,7 +37,6 @@ from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
 )
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
-    continue_training_and_log,
 )
 from dfl_unlearn.unlearning.support import ProtocolSupport
 
@@ -93,31 +90,22 @@ class NegatedUpdate(RecoveringBaseline):
         """Reject peers that cannot all adopt the same model."""
         check_one_model(run, "negated-update")
 
-    def _step(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> StepResult:
-        owners, local = ForgetSetOwners(run, request, rng, transport), run.config.local
+    def _step(self, peers: ProtocolContext) -> StepResult:
+        run, owners, local = peers.run, ForgetSetOwners(peers), peers.run.config.local
         mean = owners.mean_model(run.state.params)
         rule = optimizer_like(local, local.learning_rate, decay=local.weight_decay)
-        update, cost = owners.update(
+        update = owners.update(
             mean, run.model.loss, lambda _: rule, local.batches(owners.sizes)
         )
         share, start = 1.0, mean
         if self.within_round:
             share = int(owners.sizes.sum()) / int(run.data.retained.sum())
-            begun = PeerState(params=mean.expand(run.data.n, -1), round=run.state.round)
-            with observing_rounds(None):
-                others, gradients = continue_training_and_log(
-                    run, run.data.without(request), begun, 1, transport
-                )
-            start = mean + (1 - share) * (owners.mean_model(others.params) - mean)
-            cost += Cost(rounds=1, sample_gradients=gradients)
+            peers.adopt(mean)
+            with observing_rounds(None):  # this round is not part of the recovery
+                peers.train(1, "last")
+            start = mean + (1 - share) * (owners.mean_model(peers.models) - mean)
         factor = DEFAULT_FACTOR / share if self.factor is None else self.factor
         model = start - factor * share * update
         owners.distribute(model)
         moved = float((model - mean).norm())
-        return model, cost, {"factor": factor, "correction_norm": moved}
+        return model, {"factor": factor, "correction_norm": moved}

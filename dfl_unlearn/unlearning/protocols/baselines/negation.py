@@ -14,13 +14,12 @@ from typing import ClassVar
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run_events import TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
     StepResult,
@@ -74,16 +73,10 @@ class Negation(RecoveringBaseline):
         """Apply ``check_model``."""
         self.check_model(run.model, run.data.num_classes)
 
-    def _step(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> StepResult:
-        segments, params = run.model.segments, run.state.params.clone()
+    def _step(self, peers: ProtocolContext) -> StepResult:
+        segments, params = peers.run.model.segments, peers.models
         first = min(segments, key=lambda name: len(segments[name].shape) < 2)
         names = dict.fromkeys(self.layers or (first,))
         for part in (segments[name] for name in names):
             params[:, part.offset : part.offset + part.size].neg_()
-        return params, Cost(), {"negated": ", ".join(names)}
+        return params, {"negated": ", ".join(names)}

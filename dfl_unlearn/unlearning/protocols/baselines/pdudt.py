@@ -28,11 +28,10 @@ from numpy.typing import NDArray
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, baselines
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
     StepResult,
@@ -91,13 +90,8 @@ class Pdudt(RecoveringBaseline):
         """Reject a run whose updates cannot be recomputed."""
         check_updates_replayable(run, "pdudt")
 
-    def _step(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> StepResult:
+    def _step(self, peers: ProtocolContext) -> StepResult:
+        run, peer = peers.run, peers.request.requester
         params, server, stored = run.state.params, run.topology.server, 0
         total, weight = np.zeros(params.shape), np.zeros((len(params), 1))
         with limited_threads(run.config.blas_threads):
@@ -105,17 +99,15 @@ class Pdudt(RecoveringBaseline):
                 mixing, updates = run.schedule.at(t).weights, replayed.double().numpy()
                 mixed = mixing @ updates
                 size = np.square(mixed).sum(axis=1, keepdims=True)
-                total += size * _residuals(mixing, updates, mixed, request.requester)
+                total += size * _residuals(mixing, updates, mixed, peer)
                 weight += size
                 stored += len(params) if server else mixing.count_nonzero()
         correction = torch.from_numpy(total / np.where(weight > 0, weight, 1.0))
         if server:
-            transport.from_server("model", params[0].nbytes)
-        return (
-            params - correction,
-            Cost(record_bytes=int(stored) * params[0].nbytes),
-            {"correction_norm": float(correction.norm()) / len(params) ** 0.5},
-        )
+            peers.transport.from_server("model", params[0].nbytes)
+        peers.count(record_bytes=int(stored) * params[0].nbytes)
+        norm = float(correction.norm()) / len(params) ** 0.5
+        return params - correction, {"correction_norm": norm}
 
 
 def _residuals(

@@ -10,23 +10,19 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, label_of
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, label_of
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
-    run_recovery_rounds,
 )
-from dfl_unlearn.unlearning.requests.recovery_learning_rates import restart_lr_schedule
 from dfl_unlearn.unlearning.support import SupportAttributes
 
-StepResult = tuple[Tensor, Cost, Mapping[str, float | str]]
-"""Models after an unlearning step, ``(N, P)`` or one for all; its cost; diagnostics."""
+StepResult = tuple[Tensor, Mapping[str, float | str]]
+"""Models after an unlearning step, ``(N, P)`` or one for all; diagnostics."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,51 +51,17 @@ class RecoveringBaseline(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the unlearning step and the recovery rounds."""
-        transport, rounds = run.transport(), self.recovery_rounds
+        peers, rounds = ProtocolContext(self, run, request, rng), self.recovery_rounds
         if rounds is None:
             rounds = math.ceil(self.recovery_share * run.config.rounds)
-        params, cost, info = self._step(run, request, rng, transport)
-        stepped = run.replaced(
-            state=PeerState(
-                params=run.state.params, round=run.state.round + cost.rounds
-            )
-        )
-        state, gradients = self._recover(
-            restart_lr_schedule(stepped, rounds),
-            run.data.without(request),
-            params.to(run.state.params).expand(run.data.n, -1),
-            rounds,
-            transport,
-        )
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=state,
-            certificate=None,
-            cost=cost + Cost(rounds=rounds, sample_gradients=gradients),
-            ledger=run.ledger,
-            messages=transport.log,
-            info=info,
-        )
+        models, info = self._step(peers)
+        self._recover(peers, models, rounds)
+        return peers.outcome(info=info)
 
-    def _step(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> StepResult:
-        """Take the unlearning step, and log its messages and work."""
+    def _step(self, peers: ProtocolContext) -> StepResult:
+        """Take the unlearning step."""
         raise NotImplementedError
 
-    def _recover(
-        self,
-        run: TrainedRun,
-        data: PeerData,
-        params: Tensor,
-        rounds: int,
-        transport: Transport,
-    ) -> tuple[PeerState, int]:
-        """Train from ``params``; ``run`` still holds the models before the request."""
-        return run_recovery_rounds(run, data, params, rounds, transport)
+    def _recover(self, peers: ProtocolContext, models: Tensor, rounds: int) -> None:
+        """Train from ``models``."""
+        peers.recover(models, rounds)
