@@ -1,11 +1,11 @@
 """Base variant of ``at-peer``: run the method at the owners, then gossip.
 
 Only the owners' models are corrected; subclasses propagate the correction in
-``propagate_result`` or ``after_round``. All communication goes through ``Transport``.
+``propagate_result`` or ``after_round``.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass
 from typing import Literal
 
 import numpy as np
@@ -15,7 +15,6 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
@@ -24,7 +23,8 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, Outcome
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocols.at_peer.certificate import certificate_in_network
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
@@ -51,22 +51,20 @@ from dfl_unlearn.unlearning.single_model.interface import (
     uses_of,
 )
 
+Floats = NDArray[np.float64]
+
 
 @dataclass(kw_only=True, eq=False)
 class CorrectedState:
     """State of all peers before gossip resumes; variants modify it in place.
 
-    ``params``, shape ``(N, P)``, is shared and ``personal`` is not. ``cost`` sums all
-    peers' methods, and ``notes`` say what was disclosed to whom.
+    ``params``, shape ``(N, P)``, is shared and ``personal`` is not. ``notes`` say what
+    was disclosed to whom.
     """
 
-    run: TrainedRun
-    request: ForgetRequest
-    rng: RngTree
-    transport: Transport
+    peers: ProtocolContext
     params: Tensor
     personal: dict[int, Mapping[str, Tensor]]
-    cost: Cost = field(default_factory=Cost)
     notes: tuple[str, ...] = ()
 
     def take(self, results: Mapping[int, LocalOutcome]) -> None:
@@ -76,11 +74,14 @@ class CorrectedState:
             self.personal.pop(peer, None)  # replaced by the method's saved state
             if result.personal:
                 self.personal[peer] = result.personal
-            self.cost += result.cost
-        peers = np.array(sorted(results), dtype=np.int64)
-        if peers.size:
-            samples = [results[int(i)].cost.gradient_evaluations for i in peers]
-            self.transport.work(np.array(samples, dtype=np.float64), peers)
+            count_local_work(self.peers, peer, result)
+
+
+def count_local_work(peers: ProtocolContext, peer: int, result: LocalOutcome) -> None:
+    """Count the cost of a method that ran at one peer."""
+    cost = asdict(result.cost)
+    peers.compute({peer: cost.pop("sample_gradients")}, hvps={peer: cost.pop("hvps")})
+    peers.count(**cost)
 
 
 class RequesterVariant:
@@ -152,84 +153,61 @@ class RequesterVariant:
     def propagate_result(self, start: CorrectedState) -> None:
         """Propagate the owners' results before the first gossip round."""
 
-    def after_round(
-        self,
-        state: PeerState,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        number: int,
-    ) -> tuple[PeerState, Cost]:
-        """Run the variant's per-round step; return the new state and its cost."""
-        return state, Cost()
+    def after_round(self, peers: ProtocolContext, number: int) -> int:
+        """Run the variant's step after a round; return the optimizer steps taken."""
+        return 0
 
-    def round_notes(self, cost: Cost) -> tuple[str, ...]:
+    def round_notes(self, steps: int) -> tuple[str, ...]:
         """Summarize what ``after_round`` did over all rounds."""
         return ()
 
-    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+    def unlearn(self, peers: ProtocolContext) -> Outcome:
         """Run the method and the subsequent gossip rounds."""
-        protocol, transport = self.protocol, run.transport()
+        protocol, run, request = self.protocol, peers.run, peers.request
         results = {}
         for peer in request.peers:
             task = local_task(
                 run, request, peer, budget=protocol.budget, ledger=run.ledger
             )
-            results[peer] = run_local_method(protocol.owners_method, task, rng)
+            results[peer] = run_local_method(protocol.owners_method, task, peers.rng)
         start = CorrectedState(
-            run=run,
-            request=request,
-            rng=rng,
-            transport=transport,
-            params=run.state.params.clone(),
-            personal=dict(run.personal),
+            peers=peers, params=peers.models, personal=dict(run.personal)
         )
         start.take(results)
         self.propagate_result(start)
-        data = run.data.without(request)
-        state = PeerState(params=start.params, round=run.state.round)
-        cost, repeated = start.cost, Cost()
-        trace: Mapping[str, NDArray[np.float64]] = {}
-        if protocol.gossip_rounds:
-            mixes = protocol.gossip_after == "mix" and self.corrects_once
-            watch = CorrectionTracker(
-                run, request, start.params, start.personal, mixes=mixes
-            )
-            with recovery_by_round(run, data, watch.in_use(state)) as record:
-                for number in range(protocol.gossip_rounds):
-                    carry_round(
-                        run, data, transport, protocol.gossip_after, state=state
-                    )
-                    state, gradients = gossip_once(
-                        run, data, state, protocol.gossip_after
-                    )
-                    state, more = self.after_round(state, run, request, rng, number)
-                    cost += Cost(sample_gradients=gradients) + more
-                    repeated += more
-                    watch.add(state)
-                    record(watch.in_use(state))
-            trace = watch.trace()
-        if protocol.gossip_after == "train":
-            cost += Cost(rounds=protocol.gossip_rounds)
+        peers.adopt(start.params)
+        steps, trace = self._gossip(start) if protocol.gossip_rounds else (0, {})
         first = results[request.requester]
         certificates = [each.certificate for each in results.values()]
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=protocol,
-            state=state,
+        return peers.outcome(
             certificate=certificate_in_network(
                 run, request, certificates, self.violates, start.notes
             ),
-            cost=cost,
-            ledger=run.ledger,
-            messages=transport.log,
             trace={**first.trace, **trace},
             info=first.info,
-            notes=first.notes + start.notes + self.round_notes(repeated),
+            notes=first.notes + start.notes + self.round_notes(steps),
             personal=start.personal,
             evidence=first.evidence,
         )
+
+    def _gossip(self, start: CorrectedState) -> tuple[int, Mapping[str, Floats]]:
+        """Run the gossip rounds; return the steps of ``after_round`` and a trace."""
+        peers, trains, steps = start.peers, self.protocol.gossip_after == "train", 0
+        run, data, mixes = peers.run, peers.retain, self.corrects_once and not trains
+        watch = CorrectionTracker(
+            run, peers.request, start.params, start.personal, mixes=mixes
+        )
+        with recovery_by_round(run, data, watch.in_use(peers.state)) as record:
+            for number in range(self.protocol.gossip_rounds):
+                if trains:
+                    peers.train(1, "last")
+                else:  # unlike peers.gossip, this ignores a schedule of topologies
+                    carry_round(run, data, peers.transport, "mix")
+                    peers.state, _ = gossip_once(run, data, peers.state, "mix")
+                steps += self.after_round(peers, number)
+                watch.add(peers.state)
+                record(watch.in_use(peers.state))
+        return steps, watch.trace()
 
 
 def run_local_method(
@@ -260,8 +238,8 @@ class CorrectionTracker:
     ) -> None:
         """Record the initial metrics; ``mixes`` means that rounds only average."""
         self._model, self._personal, self._mixes = run.model, personal, mixes
-        self._changes: list[NDArray[np.float64]] = []
-        self._losses: list[NDArray[np.float64]] = []
+        self._changes: list[Floats] = []
+        self._losses: list[Floats] = []
         self._forgotten = forgotten_rows(run, request)
         self._alone = run.state.params
         self._weights = as_csr(run.topology.weights, self._alone.dtype)
@@ -285,9 +263,9 @@ class CorrectionTracker:
             change = (params - self._alone).double()
             self._changes.append(change.norm(dim=1).numpy())
 
-    def trace(self) -> Mapping[str, NDArray[np.float64]]:
+    def trace(self) -> Mapping[str, Floats]:
         """Return the metrics, with one row per round and one column per peer."""
-        found = {"peers_forget_loss": np.array(self._losses)}
+        metrics = {"peers_forget_loss": np.array(self._losses)}
         if self._mixes:
-            found["peers_change"] = np.array(self._changes)
-        return found
+            metrics["peers_change"] = np.array(self._changes)
+        return metrics

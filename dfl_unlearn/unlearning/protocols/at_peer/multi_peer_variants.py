@@ -79,9 +79,12 @@ class AllPeersVariant(RequesterVariant):
 
     def propagate_result(self, start: CorrectedState) -> None:
         """Run the method at the other peers."""
-        method, tasks = self.neighbours_method, self._tasks(start.run, start.request)
+        method, tasks = (
+            self.neighbours_method,
+            self._tasks(start.peers.run, start.peers.request),
+        )
         results = {
-            peer: run_local_method(method, task, start.rng)
+            peer: run_local_method(method, task, start.peers.rng)
             for peer, task in tasks.items()
         }
         start.take(results)
@@ -149,14 +152,14 @@ class NotifyVariant(AllPeersVariant):
 
     def propagate_result(self, start: CorrectedState) -> None:
         """Flood the request (with ``share_forget``, the samples) and run the method."""
-        protocol, run, request = self.protocol, start.run, start.request
+        protocol, run, request = self.protocol, start.peers.run, start.peers.request
         size = len(json.dumps(request_to_dict(request)).encode())
-        told = (
+        recipients = (
             format_peers(self._participating_non_owners(run, request))
             if run.topology.n > 1
             else "nobody"
         )
-        notes = [f"the request (owner and sample indices) was sent to {told}"]
+        notes = [f"the request (owner and sample indices) was sent to {recipients}"]
         for owner in request.peers:
             rows = run.data.rows(owner)
             index = torch.from_numpy(
@@ -166,11 +169,11 @@ class NotifyVariant(AllPeersVariant):
             payload = size
             if protocol.share_forget:
                 payload += store.inputs[index].nbytes + store.labels[index].nbytes
-            start.transport.notify(owner, "notice", payload, protocol.reach)
+            start.peers.transport.notify(owner, "notice", payload, protocol.reach)
         if protocol.share_forget:
             notes.append(
                 f"disclosure: the {request.size(run.data)} forgotten samples "
-                f"themselves were sent to {told}, who must be trusted to delete them"
+                f"themselves were sent to {recipients}, who must be trusted to delete them"
             )
         start.notes = tuple(notes)
         super().propagate_result(start)

@@ -17,7 +17,6 @@ from torch import Tensor
 
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest, RowKind
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.personal_state import Personal
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.state import PeerState
@@ -29,10 +28,10 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, initial_state
 from dfl_unlearn.tracing.exact_influence import best_influence
-from dfl_unlearn.unlearning.contracts import Cost, Outcome
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
@@ -42,12 +41,11 @@ from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
 from dfl_unlearn.unlearning.protocols.at_peer.rewind_certificate import (
     a_priori_sensitivity_bound,
     exact_certificate,
-    release_noised_models,
+    noised_rewind_certificate,
 )
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
-    continue_training_and_log,
 )
 from dfl_unlearn.unlearning.requests.recovery_message_log import (
     log_cost_without_training,
@@ -104,34 +102,28 @@ class RewindNetworkVariant(RequesterVariant):
             )
         _check_run(self.protocol, run, request)
 
-    def unlearn(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-    ) -> Outcome:
+    def unlearn(self, peers: ProtocolContext) -> Outcome:
         """Rewind and retrain without the forget set.
 
         The outcome is exact if all peers rewind to the start. Otherwise it has noise
         and a certificate only if r2d asks for them.
         """
-        protocol = self.protocol
+        protocol, run, request = self.protocol, peers.run, peers.request
         rounds = run.config.rounds
         start, params = _rewind_checkpoint(protocol, run)
         stays = _barely_influenced_peer_mask(protocol, run, request)
-        transport = run.transport()
-        transport.notify(request.requester, "notice", _NOTICE)
-        state, gradients = _retrain_from_checkpoint(
-            run, request, start, params, stays, transport
-        )
+        peers.transport.notify(request.requester, "notice", _NOTICE)
+        peers.state = PeerState(params=params, round=start)
+        _retrain_from_checkpoint(peers, rounds - start, stays)
         certificate = None
         method = _method_if_noisy(protocol)
         if start == 0 and not stays.any():
             certificate = exact_certificate(run, request)
         elif method is not None:
-            state, certificate = release_noised_models(
-                method, run, request, rng, state, rounds - start
+            certificate = noised_rewind_certificate(
+                method, run, request, rounds - start
             )
+            peers.adopt(peers.release(peers.models.double(), certificate))
         if stays.any():
             notes = [
                 f"{int((~stays).sum())} of {run.topology.n} peers rewound to round "
@@ -145,22 +137,12 @@ class RewindNetworkVariant(RequesterVariant):
                 f"{wanted} rounds were requested; the nearest earlier checkpoint was "
                 "used"
             )
-        if state.slots and start:
+        if peers.state.slots and start:
             notes.append("momentum and trackers were reset at the checkpoint")
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=protocol,
-            state=state,
+        stored_bytes = params.nbytes if start else 0
+        peers.count(record_bytes=stored_bytes, trainable_parameters=run.model.size)
+        return peers.outcome(
             certificate=certificate,
-            cost=Cost(
-                rounds=rounds - start,
-                sample_gradients=gradients,
-                record_bytes=params.nbytes if start else 0,
-                trainable_parameters=run.model.size,
-            ),
-            ledger=run.ledger,
-            messages=transport.log,
             info={"rewind_rounds": float(rounds - start)},
             notes=tuple(notes),
             personal=_checkpoint_as_personal_state(params, start),
@@ -247,11 +229,11 @@ def _rewind_checkpoint(protocol: AtPeerFields, run: TrainedRun) -> tuple[int, Te
         MissingRecordError: If a checkpoint is needed and training recorded none.
     """
     last = run.config.rounds - _requested_rewind_rounds(protocol, run)
-    known = {} if run.record is None else dict(run.record.checkpoints)
+    checkpoints = {} if run.record is None else dict(run.record.checkpoints)
     if run.record is None and all(START in own for own in _personal_by_peer(run)):
         rounds = {int(own[ROUND]) for own in _personal_by_peer(run)}
         if len(rounds) == 1:
-            known[rounds.pop()] = torch.stack(
+            checkpoints[rounds.pop()] = torch.stack(
                 [own[START] for own in _personal_by_peer(run)]
             )
     elif last > 0 and run.record is None:
@@ -265,9 +247,9 @@ def _rewind_checkpoint(protocol: AtPeerFields, run: TrainedRun) -> tuple[int, Te
             )
             + f"use rewind_rounds={run.config.rounds}, which needs none"
         )
-    early = [t for t in known if 0 < t <= last]
+    early = [t for t in checkpoints if 0 < t <= last]
     if early:
-        return max(early), known[max(early)].to(run.state.params)
+        return max(early), checkpoints[max(early)].to(run.state.params)
     return 0, initial_state(run.model, run.topology.n, run.config, run.rng).params
 
 
@@ -288,25 +270,18 @@ def _barely_influenced_peer_mask(
 
 
 def _retrain_from_checkpoint(
-    run: TrainedRun,
-    request: ForgetRequest,
-    start: int,
-    params: Tensor,
-    stays: NDArray[np.bool_],
-    transport: Transport,
-) -> tuple[PeerState, int]:
-    """Retrain from a checkpoint while the peers in ``stays`` keep their models.
-
-    Also returns the number of per-sample gradients of the peers that trained.
-    """
-    data, rounds = run.data.without(request), run.config.rounds - start
-    begun = PeerState(params=params, round=start)
+    peers: ProtocolContext, rounds: int, stays: NDArray[np.bool_]
+) -> None:
+    """Train again, while the peers in ``stays`` keep their models."""
     if not stays.any():
-        return continue_training_and_log(run, data, begun, rounds, transport)
+        peers.train(rounds, "last")
+        return
+    run, data, begun = peers.run, peers.retain, peers.state
     setup = retain_set_engine_setup(run, data)
     gradients = log_cost_without_training(
-        setup, begun, rounds, transport, working=~stays
+        setup, begun, rounds, peers.transport, working=~stays
     )
+    peers.count(rounds=rounds, sample_gradients=gradients)
     held = torch.from_numpy(stays)[:, None]
 
     def fixed(state: PeerState) -> PeerState:
@@ -318,7 +293,7 @@ def _retrain_from_checkpoint(
         for _ in range(rounds):
             state = fixed(continue_training(run, data, state, 1)[0])
             record(state)
-    return state, gradients
+    peers.state = state
 
 
 def _method_if_noisy(protocol: AtPeerFields) -> R2d | None:

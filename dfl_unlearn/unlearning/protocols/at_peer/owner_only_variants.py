@@ -8,11 +8,9 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
 from dfl_unlearn.engine.rounds.global_objective import network_objective
-from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
     correction_weights,
@@ -21,10 +19,11 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     format_peers,
     scaled_broadcast_notes,
 )
-from dfl_unlearn.unlearning.contracts import Cost
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     CorrectedState,
     RequesterVariant,
+    count_local_work,
     run_local_method,
 )
 from dfl_unlearn.unlearning.requests.correction_dilution import right_share
@@ -36,7 +35,7 @@ class ScaledVariant(RequesterVariant):
 
     def propagate_result(self, start: CorrectedState) -> None:
         """Scale every owner's change."""
-        run, request = start.run, start.request
+        run, request = start.peers.run, start.peers.request
         if run.topology.n == 1:
             return  # rounding of the difference would leak the forgotten data
         used = personalized_params(run.state.params, run.personal)
@@ -55,7 +54,7 @@ class DeltaVariant(RequesterVariant):
 
     def propagate_result(self, start: CorrectedState) -> None:
         """Broadcast the owners' changes and add every peer's multiple of them."""
-        run, request, rng = start.run, start.request, start.rng
+        run, request, rng = start.peers.run, start.peers.request, start.peers.rng
         if run.topology.n == 1:
             return  # as in ScaledVariant
         protocol, params = self.protocol, start.params
@@ -82,7 +81,7 @@ class DeltaVariant(RequesterVariant):
             generator = None
             if how == "push":
                 generator = rng.numpy("walk", who=owner, request=request.request_id)
-            start.transport.broadcast(
+            start.peers.transport.broadcast(
                 owner, "change", run.model.size * params.element_size(), how, generator
             )
             held = weights * multiples_after_broadcast(run.topology, owner, how)
@@ -97,7 +96,7 @@ class PinnedVariant(RequesterVariant):
 
     def propagate_result(self, start: CorrectedState) -> None:
         """Move every owner's change from its shared model to its personal state."""
-        run, request = start.run, start.request
+        run, request = start.peers.run, start.peers.request
         params, personal = start.params, start.personal
         for peer in request.peers:
             pinned = params[peer] - run.state.params[peer]
@@ -133,17 +132,10 @@ class MaintainVariant(RequesterVariant):
                 "which measures accuracy; use 'requester'"
             )
 
-    def after_round(
-        self,
-        state: PeerState,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        number: int,
-    ) -> tuple[PeerState, Cost]:
+    def after_round(self, peers: ProtocolContext, number: int) -> int:
         """Take further steps at owners whose forget accuracy exceeds the threshold."""
-        protocol = self.protocol
-        params, cost = state.params.clone(), Cost()
+        protocol, run, request = self.protocol, peers.run, peers.request
+        params, taken = peers.models, 0
         steps = protocol.maintain_steps
         if protocol.budget.max_steps is not None:
             steps = min(steps, protocol.budget.max_steps)
@@ -159,15 +151,16 @@ class MaintainVariant(RequesterVariant):
             score = right_share(run.model, params[peer : peer + 1], task.forget)[0]
             if score <= protocol.maintain_threshold:
                 continue
-            draws = rng.child(f"maintain:{number}")
-            found = run_local_method(
+            draws = peers.rng.child(f"maintain:{number}")
+            result = run_local_method(
                 protocol.owners_method, replace(task, params=params[peer]), draws
             )
-            params[peer] = found.params
-            cost += found.cost
-        return PeerState(params=params, slots=state.slots, round=state.round), cost
+            params[peer] = result.params
+            count_local_work(peers, peer, result)
+            taken += result.cost.steps_forget + result.cost.steps_retain
+        peers.state = replace(peers.state, params=params)
+        return taken
 
-    def round_notes(self, cost: Cost) -> tuple[str, ...]:
+    def round_notes(self, steps: int) -> tuple[str, ...]:
         """Report the number of repeated steps."""
-        repeated = cost.steps_forget + cost.steps_retain
-        return (f"{repeated} steps were repeated in the rounds that followed",)
+        return (f"{steps} steps were repeated in the rounds that followed",)

@@ -34,6 +34,7 @@ from dfl_unlearn.engine.run_events import CORRECTS, TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.at_peer.certificate import GOSSIP
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import (
@@ -163,7 +164,7 @@ class AtPeer(AtPeerFields, SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the method and the subsequent gossip rounds."""
-        return choose_variant(self).unlearn(run, request, rng)
+        return choose_variant(self).unlearn(ProtocolContext(self, run, request, rng))
 
 
 def choose_variant(protocol: AtPeerFields) -> RequesterVariant:

@@ -32,28 +32,18 @@ from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     Regime,
     trajectory_sensitivity,
 )
-from dfl_unlearn.accounting.certificate import (
-    Assumption,
-    Certificate,
-    certify,
-)
-from dfl_unlearn.accounting.certified_release import release
+from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.engine.training.loop import initial_state
 from dfl_unlearn.errors import SensitivityUnprovenError
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.local_history import known_objective_constants
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
-from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    network_guarantee,
-    pre_request_exposure,
-)
+from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
     LossConstants,
     nonconvex_by_type,
@@ -337,15 +327,10 @@ def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
     )
 
 
-def release_noised_models(
-    method: R2d,
-    run: TrainedRun,
-    request: ForgetRequest,
-    rng: RngTree,
-    state: PeerState,
-    rewind: int,
-) -> tuple[PeerState, Certificate]:
-    """Spend budget, add noise to every peer's model and certify the joint release."""
+def noised_rewind_certificate(
+    method: R2d, run: TrainedRun, request: ForgetRequest, rewind: int
+) -> Certificate:
+    """Return the certificate of the joint release of all peers' models."""
     bound = a_priori_sensitivity_bound(method, run, request, rewind)
     assumptions = [*bound.assumptions]
     noise_std = method.noise_std
@@ -358,7 +343,7 @@ def release_noised_models(
     else:
         epsilon = gaussian_epsilon(bound.sensitivity / noise_std, method.delta)
     assumptions += bound.rounding.noise_floor_assumptions(noise_std)
-    statement = certify(
+    return certify(
         method="at-peer",
         request_id=request.request_id,
         group_size=request.size(run.data),
@@ -385,8 +370,3 @@ def release_noised_models(
         ),
         adaptive=request.adaptive,
     )
-    guarantee = network_guarantee(run, request, statement)
-    rows, certificate = release(state.params.double(), guarantee, run.ledger, rng)
-    run.ledger.commit(request.request_id)
-    noised = PeerState(params=rows.to(state.params.dtype), round=state.round)
-    return noised, certificate
