@@ -8,16 +8,13 @@ easy the problem is. This baseline gives retraining the solvers of ``newton-fish
 from dataclasses import dataclass, replace
 
 import torch
-from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
-from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
@@ -29,12 +26,12 @@ from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
 )
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.protocols.newton.variant_base_class import FLOAT_BYTES
 from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
@@ -42,19 +39,8 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class _FittedModel:
-    """A model ``theta``, shape ``(P,)``, fitted to the retain set and held by all.
-
-    ``cost`` excludes messages, which the transport logs. ``method`` describes the
-    solver for the certificate; ``assumptions`` are those besides the training data.
-    """
-
-    theta: Tensor
-    cost: Cost
-    method: str
-    assumptions: tuple[Assumption, ...]
+_Fit = tuple[str, tuple[Assumption, ...]]
+"""The solver in words, and its assumptions besides the training data."""
 
 
 @protocols.register("fast-retrain")
@@ -122,93 +108,46 @@ class FastRetrain(SupportAttributes):
         return 0.0
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state in which every peer holds the newly fitted model.
-
-        Args:
-            run: The trained run.
-            request: The resolved request.
-            rng: The run's random streams.
-
-        Returns:
-            The outcome.
-
-        Raises:
-            NumericalError: If L-BFGS does not reach ``tolerance``.
-        """
-        transport = run.transport()
+        """Return the state in which every peer holds the newly fitted model."""
+        peers = ProtocolContext(self, run, request, rng)
+        # Runs of version 0.1.0 would select the solvers of that version.
+        peers.run = replace(run, keyed=True)
         solve = _fit_lbfgs if _strongly_convex(run) else _fit_random_walk
         if isinstance(run.model, RidgeHead):
             solve = _fit_closed_form
-        # Runs of version 0.1.0 would select the solvers of that version.
-        fit = solve(self, replace(run, keyed=True), request, rng, transport)
-        transport.correct()
-        params = fit.theta.to(run.state.params.dtype).repeat(run.topology.n, 1)
-        return Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=PeerState(params=params, round=run.state.round),
-            certificate=_certificate(run, request, fit),
-            cost=fit.cost,
-            ledger=run.ledger,
-            messages=transport.log,
-        )
+        fit = solve(self, peers)
+        return peers.outcome(certificate=_certificate(run, request, fit))
 
 
 def _strongly_convex(run: TrainedRun) -> bool:
     return run.model.convex and run.model.l2 > 0
 
 
-def _fit_closed_form(
-    protocol: FastRetrain,
-    run: TrainedRun,
-    request: ForgetRequest,
-    rng: RngTree,
-    transport: Transport,
-) -> _FittedModel:
+def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Add up the retain set's sums at the requester, solve there, and broadcast."""
-    data, root = run.data.without(request), request.requester
+    run, request = peers.run, peers.request
+    data, root = peers.retain, request.requester
     cost, counts = RidgeCost.of(data), dict(enumerate(data.retained.tolist()))
     counts = {peer: count for peer, count in counts.items() if count}
     theta = solve_ridge(RidgeSums.of(data, data.keep), data, run.model.l2)
-    work = transfer_to_requester.log_gradient_counts(
-        transport, {i: m * cost.cost_per_sample for i, m in counts.items()}
-    )
+    peers.compute({i: m * cost.cost_per_sample for i, m in counts.items()})
     payload = cost.sums_bytes(per_class=False)
     transfer_to_requester.gather_forget_set_at_requester(
-        transport, counts, root, "retained samples", sums_bytes=payload
+        peers.transport, counts, root, "retained samples", sums_bytes=payload
     )
-    work += transfer_to_requester.log_gradient_counts(transport, {root: cost.solve})
-    transport.broadcast(root, "model", run.state.params[0].nbytes, "tree")
-    return _FittedModel(
-        theta=theta,
-        cost=Cost(sample_gradients=work),
-        method="least squares in closed form",
-        assumptions=run.conditions(request, steps=False),
-    )
+    peers.compute({root: cost.solve})
+    peers.adopt(peers.broadcast(root, theta.to(run.state.params.dtype)))
+    return "least squares in closed form", run.conditions(request, steps=False)
 
 
-def _fit_lbfgs(
-    protocol: FastRetrain,
-    run: TrainedRun,
-    request: ForgetRequest,
-    rng: RngTree,
-    transport: Transport,
-) -> _FittedModel:
+def _fit_lbfgs(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Minimize from zero; all peers receive every sum, so no model is sent."""
-    objective = network_objective(run, run.data.without(request))
+    run, request = peers.run, peers.request
+    objective = network_objective(run, peers.retain)
     zero = torch.zeros(run.model.size, dtype=torch.float64)
     target = protocol.tolerance * run.model.l2
     path = correct_mean_model(
-        NewtonFisher(),
-        run,
-        objective,
-        zero,
-        request,
-        rng,
-        transport,
-        target=target,
-        measures=True,
+        NewtonFisher(), peers, objective, zero, target=target, measures=True
     )
     if not path.residuals[-1] <= target:
         raise NumericalError(
@@ -222,48 +161,32 @@ def _fit_lbfgs(
         source="proven",
         note="an upper bound: the gradient norm on the retain set divided by l2",
     )
-    return _FittedModel(
-        theta=path.theta,
-        cost=Cost(
-            sample_gradients=path.sample_gradients,
-            hvps=path.hvps,
-            solver_iterations=path.solver_iterations,
-        ),
-        method="L-BFGS from zero",
-        assumptions=(distance, *run.conditions(request, start=False, steps=False)),
-    )
+    peers.adopt(path.theta)
+    conditions = run.conditions(request, start=False, steps=False)
+    return "L-BFGS from zero", (distance, *conditions)
 
 
-def _fit_random_walk(
-    protocol: FastRetrain,
-    run: TrainedRun,
-    request: ForgetRequest,
-    rng: RngTree,
-    transport: Transport,
-) -> _FittedModel:
+def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Walk the token of RR-DU from the initial parameters and broadcast its model."""
+    run, request = peers.run, peers.request
     walk, size = RrDu(hops=protocol.hops), run.model.size
     initial = NearInitialVariant(walk, run).initial.expand(run.topology.n, -1)
     untrained = replace(run, state=replace(run.state, params=initial, slots={}))
     route = walk.route(untrained, request)
     claim = Claim.of(walk, untrained, request, route)
     noiseless = replace(claim, start=replace(claim.start, noise_std=0.0))
-    token = Token(walk, untrained, request, rng, route, noiseless)
+    token = Token(walk, untrained, request, peers.rng, route, noiseless)
     theta = token.walk()
-    route.send(transport, FLOAT_BYTES * size * token.rule.vectors, token.work)
+    route.send(peers.transport, 8 * size * token.rule.vectors, token.work)
+    peers.count(hops=len(route.holders), sample_gradients=token.gradients)
     last = int(route.holders[route.last])
-    transport.broadcast(last, "final model", size * run.config.item_size, "tree")
-    return _FittedModel(
-        theta=theta,
-        cost=Cost(hops=len(route.holders), sample_gradients=token.gradients),
-        method="a random-walk token from the initial parameters",
-        assumptions=run.conditions(request, steps=False),
-    )
+    peers.adopt(peers.broadcast(last, theta.to(run.state.params), "final model"))
+    method = "a random-walk token from the initial parameters"
+    return method, run.conditions(request, steps=False)
 
 
-def _certificate(
-    run: TrainedRun, request: ForgetRequest, fit: _FittedModel
-) -> Certificate:
+def _certificate(run: TrainedRun, request: ForgetRequest, fit: _Fit) -> Certificate:
+    method, assumptions = fit
     return certify_exact(
         run,
         request,
@@ -273,12 +196,12 @@ def _certificate(
                 name="training data",
                 value="retain set only",
                 source="proven",
-                note=f"fitted by {fit.method}; neither the trained model nor the "
+                note=f"fitted by {method}; neither the trained model nor the "
                 "forget set is read",
             ),
-            *fit.assumptions,
+            *assumptions,
         ),
-        reference=f"{fit.method} without the forget set, not a repetition of gossip "
+        reference=f"{method} without the forget set, not a repetition of gossip "
         "training",
         notes=(
             "the requester, the number of samples at each peer and the indices of "

@@ -25,6 +25,7 @@ from dfl_unlearn.engine.rounds.global_objective import training_residual
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import RefusedError, UnknownPeerError
 from dfl_unlearn.unlearning.certificates.shared_assumptions import format_peers
+from dfl_unlearn.unlearning.context import ProtocolContext
 
 T = TypeVar("T")
 
@@ -59,19 +60,14 @@ def without_departed_peer_data(run: TrainedRun, left: NDArray[np.bool_]) -> Trai
     )
 
 
-def all_reduce_over_present_peers(
-    run: TrainedRun,
-    request: ForgetRequest,
-    transport: Transport,
-    compute: Callable[[TrainedRun], T],
-) -> tuple[TrainedRun, T]:
-    """Run a computation that all-reduces over the peers that have not left.
+def with_present_peers(peers: ProtocolContext, compute: Callable[[], T]) -> T:
+    """Restrict ``peers.run`` to those present, for a computation with all-reduces.
 
-    If a peer leaves meanwhile, the computation is repeated without it. Returns the run
-    of the participating peers (without faults, ``run``) and the result.
+    If a peer leaves meanwhile, the computation is repeated without it.
     """
+    run, request, transport = peers.run, peers.request, peers.transport
     if not isinstance(transport, FaultyTransport):
-        return run, compute(run)
+        return compute()
     transport.wait_for(request.requester)
     transport.mark("received")
     while True:
@@ -84,14 +80,14 @@ def all_reduce_over_present_peers(
                 "other peers"
             )
         transport.freeze_all_reduce_members()
-        present = without_departed_peer_data(run, transport.left)
+        peers.run = without_departed_peer_data(run, transport.left)
         try:
-            result = compute(present)
+            result = compute()
             transport.fill(8 * run.model.size, request.requester)
         except PeerLeftError:
             continue
         transport.mark("computed")
-        return present, result
+        return result
 
 
 def restrict_to_final_members(run: TrainedRun) -> TrainedRun:

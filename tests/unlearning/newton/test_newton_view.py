@@ -557,8 +557,8 @@ def test_secure_aggregation_is_assumed_and_printed(run):
 
 
 def test_secure_aggregation_hides_sums_and_nothing_else(run, monkeypatch):
-    def gossips(protocol, run, kept, request, rng, transport):
-        transport.exchange("model", 8)
+    def gossips(variant, peers, objective):
+        peers.transport.exchange("model", 8)
 
     monkeypatch.setattr(MeanModelVariant, "correct", gossips)
     with pytest.raises(SensitivityUnprovenError, match="'model' before it"):

@@ -1,9 +1,11 @@
 """Assumptions and certificate of the Newton/Fisher correction."""
 
 import math
+from dataclasses import dataclass
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Bound, Certificate, certify
+from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -18,7 +20,11 @@ from dfl_unlearn.unlearning.certificates.rounding_margin import (
     rounding_assumption,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
-from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import NOT_REPEATABLE
+from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
+    NOT_REPEATABLE,
+    secure_noise_assumptions,
+)
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
 from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
@@ -26,8 +32,48 @@ from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     NewtonVariant,
 )
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    membership_assumptions,
     training_fault_notes,
 )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Statement:
+    """What is stated about a correction before its release.
+
+    ``plan`` has the noise, and ``prior`` the bound that needs no measurement.
+    """
+
+    certificate: Certificate
+    plan: ReleasePlan
+    evidence: Evidence | None
+    prior: PriorBound
+
+
+def state_guarantee(
+    variant: NewtonVariant, peers: ProtocolContext, correction: Correction
+) -> Statement:
+    """Calibrate the noise and word the certificate; raise above ``residual_cap``."""
+    run, request = peers.run, peers.request
+    bound = bound_kind_within_cap(variant, run, correction)
+    prior, plan = (
+        variant.prior_bound(run, request),
+        variant.planned_releases(run, correction),
+    )
+    assumptions = [
+        *list_assumptions(variant, run, request, correction, bound),
+        *secure_noise_assumptions(plan.release, plan.coordinates, of="the release"),
+        *membership_assumptions(run, peers.transport),
+    ]
+    notes = bound_evidence_notes(prior, correction, run, missed=bound == "none")
+    return Statement(
+        certificate=build_certificate(
+            variant, run, request, assumptions, plan, bound=bound
+        ),
+        plan=plan,
+        evidence=Evidence.of(variant.method, request.request_id, assumptions, notes),
+        prior=prior,
+    )
 
 
 def bound_kind_within_cap(
@@ -197,17 +243,17 @@ def bound_evidence_notes(
     prior: PriorBound, correction: Correction, run: TrainedRun, *, missed: bool
 ) -> tuple[str, ...]:
     """Return the evidence notes on the bounds before and after the correction."""
-    told = [prior.sentence]
+    notes = [prior.sentence]
     if missed and correction.distance < math.inf:
-        told.append(
+        notes.append(
             "bound on the distance after the correction, above the cap: "
             f"{correction.distance:.6g}"
         )
     if correction.move is None or not correction.summed:
-        return tuple(told)
+        return tuple(notes)
     first, last = correction.residuals[0], correction.residuals[-1]
     return (
-        *told,
+        *notes,
         f"|grad F-| / lambda was {first / run.model.l2:.7g} at the mean model before "
         f"the correction and {last / run.model.l2:.6g} after it, both measured by "
         "all-reduce",

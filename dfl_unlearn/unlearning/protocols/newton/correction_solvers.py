@@ -12,10 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import initial_params, samples_per_round
@@ -35,8 +32,8 @@ from dfl_unlearn.models.curvature.smoothness import (
     proven_smoothness,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
     DIAGONALS,
     NewtonFields,
@@ -71,31 +68,24 @@ _POWER_SLACK = 2.0
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class MeanCorrection:
-    """Result and cost of correcting the mean model.
+    """Result of correcting the mean model.
 
     ``theta``, shape ``(P,)`` float64, is the last point, and ``residuals`` are the
-    gradient norms at the start and after every step. ``solver_iterations`` counts the
-    linear solver's matrix-vector products, if one is used; gradients and Hessian-vector
-    products (``hvps``) are per sample. ``note`` is an optional sentence for the user.
+    gradient norms at the start and after every step. ``solver_residuals`` are those of
+    the linear solver, if one is used. ``note`` is an optional sentence for the user.
     """
 
     theta: Tensor
     residuals: tuple[float, ...]
     solver_residuals: tuple[float, ...] = ()
-    solver_iterations: int = 0
-    sample_gradients: int
-    hvps: int = 0
     note: str = ""
 
 
 def correct_mean_model(
     protocol: NewtonFields,
-    run: TrainedRun,
-    kept: Objective,
+    peers: ProtocolContext,
+    objective: Objective,
     start: Tensor,
-    request: ForgetRequest,
-    rng: RngTree,
-    transport: Transport,
     *,
     target: float | None,
     measures: bool,
@@ -106,25 +96,21 @@ def correct_mean_model(
     None takes ``newton_steps`` fixed steps. With ``measures``, the final gradient is
     all-reduced even under ``assume_stationary``.
     """
-    data, root = run.data.without(request), request.requester
+    run, name = peers.run, peers.request.request_id
     # Runs from version 0.1.0 use that version's solver, to reproduce its results.
     quick = protocol.steps_are_open and run.keyed
     if target is not None and protocol.curvature == "exact_cg":
-        sums = _AllReduceCounter(transport, data, root, FLOAT_BYTES)
+        sums = _AllReduceCounter(peers, FLOAT_BYTES)
         solve = _quasi_newton_to_target if quick else _newton_cg_to_target
-        return solve(protocol, kept, start, target, sums)
+        return solve(protocol, objective, start, target, sums)
     if quick:
-        sums = _AllReduceCounter(transport, data, root, run.state.params.element_size())
-        generator = rng.numpy("method", request=f"{request.request_id}/refit")
-        return _refit_neural_network(run, kept, start, generator, sums)
-    payload, share = (
-        FLOAT_BYTES * run.model.size,
-        split_work_over_peers(kept.rows, data),
-    )
-    steps = _NewtonStepper(protocol, run, kept, request, rng, transport)
+        sums = _AllReduceCounter(peers, run.state.params.element_size())
+        generator = peers.rng.numpy("method", request=f"{name}/refit")
+        return _refit_neural_network(run, objective, start, generator, sums)
+    steps = _NewtonStepper(protocol, peers, objective)
     if target is not None:
         path = descend(
-            kept,
+            objective,
             start,
             steps,
             target=target,
@@ -134,20 +120,15 @@ def correct_mean_model(
         theta, norms, gradients = path.theta, path.residuals, path.gradients
     else:
         theta, norms, gradients = _unchecked_newton_steps(
-            protocol, run, kept, start, steps
+            protocol, run, objective, start, steps
         )
     summed = int(measures) if protocol.assume_stationary else gradients
-    transport.work((gradients - summed) * share)  # these gradients are not communicated
+    peers.compute((gradients - summed) * objective.rows)  # these are not communicated
     for _ in range(summed):
-        transport.work(share)
-        transport.all_reduce("gradient", payload, root)
+        _AllReduceCounter(peers, FLOAT_BYTES)("gradient", len(start), objective.rows)
+    peers.count(solver_iterations=steps.solver_iterations)
     return MeanCorrection(
-        theta=theta,
-        residuals=norms,
-        solver_residuals=tuple(steps.solver_residuals),
-        solver_iterations=steps.solver_iterations,
-        sample_gradients=gradients * kept.rows + steps.sample_gradients,
-        hvps=steps.hvps,
+        theta=theta, residuals=norms, solver_residuals=tuple(steps.solver_residuals)
     )
 
 
@@ -155,28 +136,25 @@ def correct_mean_model(
 class _AllReduceCounter:
     """Log all-reduces and count the work that precedes them."""
 
-    transport: Transport
-    data: PeerData
-    root: int
+    peers: ProtocolContext
     number_bytes: int
-    gradients: int = 0
 
     def __call__(self, kind: str, floats: int, gradients: int, hvps: int = 0) -> None:
-        self.gradients += gradients
-        self.transport.work(split_work_over_peers(gradients + 2 * hvps, self.data))
-        self.transport.all_reduce(kind, self.number_bytes * floats, self.root)
+        self.peers.compute(gradients, hvps=hvps)
+        root = self.peers.request.requester
+        self.peers.transport.all_reduce(kind, self.number_bytes * floats, root)
 
 
 def _newton_cg_to_target(
     protocol: NewtonFields,
-    kept: Objective,
+    objective: Objective,
     start: Tensor,
     target: float,
     sums: _AllReduceCounter,
 ) -> MeanCorrection:
     """Reach the target by Newton steps, each solved by conjugate gradients."""
     path = newton_minimize(
-        kept,
+        objective,
         start,
         target=target,
         least_steps=protocol.newton_steps,
@@ -184,67 +162,60 @@ def _newton_cg_to_target(
         damping=protocol.damping,
     )
     for _ in range(path.gradients):
-        sums("gradient", len(start), kept.rows)
+        sums("gradient", len(start), objective.rows)
     for _ in range(path.solver_iterations):
-        sums("curvature product", len(start), 0, hvps=kept.rows)
+        sums("curvature product", len(start), 0, hvps=objective.rows)
+    sums.peers.count(solver_iterations=path.solver_iterations)
     return MeanCorrection(
         theta=path.theta,
         residuals=path.residuals,
         solver_residuals=path.solver_residuals,
-        solver_iterations=path.solver_iterations,
-        sample_gradients=sums.gradients,
-        hvps=path.solver_iterations * kept.rows,
     )
 
 
 def _quasi_newton_to_target(
     protocol: NewtonFields,
-    kept: Objective,
+    objective: Objective,
     start: Tensor,
     target: float,
     sums: _AllReduceCounter,
 ) -> MeanCorrection:
     """Reach the target by quasi-Newton steps, finishing with Newton if needed."""
     theta, norms = quasi_newton_minimize(
-        kept, start, target=target, most_steps=_QUASI_NEWTON_STEPS, spend=sums
+        objective, start, target=target, most_steps=_QUASI_NEWTON_STEPS, spend=sums
     )
     if norms[-1] <= target:
-        return MeanCorrection(
-            theta=theta, residuals=norms, sample_gradients=sums.gradients
-        )
-    rest = _newton_cg_to_target(protocol, kept, theta, target, sums)
+        return MeanCorrection(theta=theta, residuals=norms)
+    rest = _newton_cg_to_target(protocol, objective, theta, target, sums)
     return replace(rest, residuals=norms[:-1] + rest.residuals)
 
 
 def _refit_neural_network(
     run: TrainedRun,
-    kept: Objective,
+    objective: Objective,
     start: Tensor,
     generator: np.random.Generator,
     sums: _AllReduceCounter,
 ) -> MeanCorrection:
     """Refit a non-strongly-convex model with a fraction of retraining's work."""
     config = run.config
-    retraining = config.rounds * samples_per_round(sums.data, config)
+    retraining = config.rounds * samples_per_round(sums.peers.retain, config)
     if not run.info.get("sample_gradients"):  # trained elsewhere, at an unknown cost
         retraining = 0
-    found = natural_gradient_refit(
-        kept,
+    refit = natural_gradient_refit(
+        objective,
         start.to(config.torch_dtype),
         origin=initial_params(run.model, 0, config, run.rng),
         budget=max(_WORK_SHARE * retraining, _LEAST_WORK) if retraining else math.inf,
         generator=generator,
         spend=sums,
     )
-    note = "" if found.fits else _POOR_FIT.format(*found.losses)
+    note = "" if refit.fits else _POOR_FIT.format(*refit.losses)
     with untimed():
-        models = torch.stack([start.to(found.theta), found.theta])
-        note = _accuracy_drop_note(run.model, models, sums.data) or note
+        models = torch.stack([start.to(refit.theta), refit.theta])
+        note = _accuracy_drop_note(run.model, models, sums.peers.retain) or note
     return MeanCorrection(
-        theta=found.theta.double(),
-        residuals=found.residuals,
-        sample_gradients=sums.gradients,
-        note=note,
+        theta=refit.theta.double(), residuals=refit.residuals, note=note
     )
 
 
@@ -273,7 +244,7 @@ def _accuracy_drop_note(model: FlatModel, models: Tensor, retained: PeerData) ->
 def _unchecked_newton_steps(
     protocol: NewtonFields,
     run: TrainedRun,
-    kept: Objective,
+    objective: Objective,
     start: Tensor,
     steps: "_NewtonStepper",
 ) -> tuple[Tensor, tuple[float, ...], int]:
@@ -283,7 +254,7 @@ def _unchecked_newton_steps(
     norms: list[float] = []
     gradients = 0
     for step in range(protocol.newton_steps + 1):
-        gradient = kept.gradient(theta)
+        gradient = objective.gradient(theta)
         gradients += 1
         norms.append(float(gradient.norm()))
         if step == protocol.newton_steps:
@@ -299,33 +270,20 @@ class _NewtonStepper:
     """Compute Newton steps for the chosen curvature and count their cost."""
 
     def __init__(
-        self,
-        protocol: NewtonFields,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
+        self, protocol: NewtonFields, peers: ProtocolContext, objective: Objective
     ) -> None:
         """Store the inputs shared by all steps."""
-        self._protocol = protocol
-        self._kept = kept
-        self._run = run
-        self._request = request
-        self._rng = rng
-        self._transport = transport
+        self._protocol, self._peers, self._objective = protocol, peers, objective
+        self._run, self._request, self._rng = peers.run, peers.request, peers.rng
         self.solver_residuals: list[float] = []
         self.solver_iterations = 0
-        self.sample_gradients = 0
-        self.hvps = 0
-        self._placed = 0
-        self._data = run.data.without(request)
+        self._gradients = self._hvps = 0  # since the last message
 
     def __call__(self, theta: Tensor, gradient: Tensor, step: int) -> Tensor:
         """Return the step from theta, shape ``(P,)``."""
         how, damping = self._protocol.curvature, self._protocol.damping
         if how == "exact_cg":
-            move = self._cg_step(self._kept, theta, gradient)
+            move = self._cg_step(self._objective, theta, gradient)
             self._log_curvature_products(
                 len(self.solver_residuals) - self.solver_iterations
             )
@@ -334,16 +292,14 @@ class _NewtonStepper:
         if how == "local":
             move = self._cg_step(self._scaled_requester_objective(), theta, gradient)
             self.solver_iterations = len(self.solver_residuals)
-            root = np.array([self._request.requester])
-            self._transport.work(
-                np.array([float(self._pop_unlogged_gradient_count())]), root
-            )
+            root, (gradients, hvps) = self._request.requester, self._take_work()
+            self._peers.compute({root: gradients}, hvps={root: hvps})
             return move
         if how == "lissa":
             return self._lissa(theta, gradient, step)
         if how in DIAGONALS:
             fisher = DiagonalFisher.at(
-                self._kept,
+                self._objective,
                 theta,
                 damping=damping,
                 rng=self._rng,
@@ -351,24 +307,24 @@ class _NewtonStepper:
                 sparsify=self._protocol.sparsify,
                 labels="model" if how == "diag_fisher" else "data",
             )
-            self.sample_gradients += fisher.rows
+            self._gradients += fisher.rows
             self._log_all_reduce("fisher diagonal", len(fisher.values))
             return -fisher.solve(gradient)
         blocks: BlockFisher | KfacFisher
         if how == "kfac":
-            blocks = KfacFisher.at(self._kept, theta, damping=damping)
+            blocks = KfacFisher.at(self._objective, theta, damping=damping)
         elif how == "block":
-            blocks = BlockFisher.at(self._kept, theta, damping=damping)
+            blocks = BlockFisher.at(self._objective, theta, damping=damping)
         else:
             blocks = BlockFisher.at(
-                self._kept,
+                self._objective,
                 theta,
                 damping=damping,
                 labels="data",
-                blocks=single_block(self._kept.model),
+                blocks=single_block(self._objective.model),
             )
         kinds = {"kfac": "kronecker factors", "block": "fisher blocks"}
-        self.sample_gradients += blocks.rows
+        self._gradients += blocks.rows
         self._log_all_reduce(kinds.get(how, "fisher matrix"), blocks.num_floats)
         return -blocks.solve(gradient)
 
@@ -383,44 +339,44 @@ class _NewtonStepper:
             max_iterations=1000,
         )
         self.solver_residuals += residuals
-        self.hvps += len(residuals) * objective.rows
+        self._hvps += len(residuals) * objective.rows
         if objective._only_linear_layer is not None:  # the preconditioner's pass
-            self.sample_gradients += objective.rows
-            if objective is self._kept:
+            self._gradients += objective.rows
+            if objective is self._objective:
                 self._log_all_reduce("curvature diagonal", len(gradient))
         return move
 
     def _scaled_requester_objective(self) -> Objective:
         """Return the requester's local objective, scaled to the global weight."""
-        kept, rows = self._kept, self._run.data.rows(self._request.requester)
-        weights = np.zeros_like(kept.weights)
-        weights[rows] = kept.weights[rows]
+        objective, rows = self._objective, self._run.data.rows(self._request.requester)
+        weights = np.zeros_like(objective.weights)
+        weights[rows] = objective.weights[rows]
         return Objective(
-            model=kept.model,
-            inputs=kept.inputs,
-            labels=kept.labels,
-            weights=weights * (kept.weights.sum() / weights.sum()),
+            model=objective.model,
+            inputs=objective.inputs,
+            labels=objective.labels,
+            weights=weights * (objective.weights.sum() / weights.sum()),
         )
 
     def _lissa(self, theta: Tensor, gradient: Tensor, step: int) -> Tensor:
         """Return the step by the Neumann series."""
-        kept, damping = self._kept, self._protocol.damping
+        objective, damping = self._objective, self._protocol.damping
         name = f"{self._request.request_id}/lissa"
-        smoothness = proven_smoothness(kept)
+        smoothness = proven_smoothness(objective)
         if smoothness is None:
             largest = largest_eigenvalue(
-                kept.hessian(theta),
+                objective.hessian(theta),
                 len(theta),
                 rng=self._rng.child(name),
                 iterations=_POWER_PRODUCTS,
             )
             smoothness = _POWER_SLACK * abs(largest)
-            self.hvps += _POWER_PRODUCTS * kept.rows
+            self._hvps += _POWER_PRODUCTS * objective.rows
             self._log_curvature_products(_POWER_PRODUCTS)
         else:
             self._log_all_reduce("largest input norm", 1)
         scale = smoothness + damping
-        shortest = kept.model.l2 + damping
+        shortest = objective.model.l2 + damping
         needed = scale / shortest * math.log(10) if shortest > 0 else math.inf
         products = math.ceil(min(max(needed, 1.0), _MOST_PRODUCTS))
         generators = [
@@ -428,7 +384,7 @@ class _NewtonStepper:
             for run in range(_RUNS)
         ]
         solution = lissa(
-            lambda run, _: kept.batch(generators[run], _BATCH_ROWS).hessian(
+            lambda run, _: objective.batch(generators[run], _BATCH_ROWS).hessian(
                 theta, damping=damping
             ),
             gradient,
@@ -437,15 +393,14 @@ class _NewtonStepper:
             runs=_RUNS,
         )
         self.solver_iterations += solution.iterations
-        self.hvps += solution.iterations * _BATCH_ROWS
+        self._hvps += solution.iterations * _BATCH_ROWS
         self._log_curvature_products(solution.iterations)
         return -solution.x
 
-    def _pop_unlogged_gradient_count(self) -> int:
-        """Return the gradient count not yet logged on the simulated clock."""
-        spent = self.sample_gradients + 2 * self.hvps
-        rest, self._placed = spent - self._placed, spent
-        return rest
+    def _take_work(self) -> tuple[int, int]:
+        """Return the gradients and Hessian-vector products not yet counted."""
+        work, self._gradients, self._hvps = (self._gradients, self._hvps), 0, 0
+        return work
 
     def _log_curvature_products(self, count: int) -> None:
         for _ in range(count):
@@ -453,7 +408,4 @@ class _NewtonStepper:
 
     def _log_all_reduce(self, kind: str, floats: int) -> None:
         """Log an all-reduce of ``floats`` numbers and the work before it."""
-        self._transport.work(
-            split_work_over_peers(self._pop_unlogged_gradient_count(), self._data)
-        )
-        self._transport.all_reduce(kind, FLOAT_BYTES * floats, self._request.requester)
+        _AllReduceCounter(self._peers, FLOAT_BYTES)(kind, floats, *self._take_work())

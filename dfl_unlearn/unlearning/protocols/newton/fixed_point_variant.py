@@ -10,11 +10,8 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     FixedPointEquation,
     newton_solve_fixed_point,
@@ -23,6 +20,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     stacked_convexity_assumption,
     strong_convexity_assumptions,
 )
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
     infinite_bound,
@@ -51,17 +49,10 @@ class FixedPointVariant(NewtonVariant):
         """Reject training whose fixed point is unknown."""
         FixedPointEquation(run, run.data.without(request))
 
-    def correct(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> Correction:
+    def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
         """Take Newton steps on the residual of D-SGD."""
-        protocol, data = self.protocol, run.data.without(request)
-        equation = FixedPointEquation(run, data)
+        protocol, run, transport = self.protocol, peers.run, peers.transport
+        equation = FixedPointEquation(run, peers.retain)
         path = newton_solve_fixed_point(
             equation,
             self.starting_models(run),
@@ -70,13 +61,13 @@ class FixedPointVariant(NewtonVariant):
             most_steps=protocol.newton_steps_max,
         )
         payload = FLOAT_BYTES * run.model.size
-        share = split_work_over_peers(equation.rows, data)
+        peers.count(solver_iterations=path.gossip_rounds)
         for _ in range(path.evaluations):
-            transport.work(share)
+            peers.compute(equation.rows)
             transport.exchange("model", payload)
-            transport.all_reduce("residual norm", FLOAT_BYTES, request.requester)
+            transport.all_reduce("residual norm", FLOAT_BYTES, peers.request.requester)
         for _ in range(path.gossip_rounds):
-            transport.work(2 * share)
+            peers.compute(0, hvps=equation.rows)
             transport.exchange("correction", payload)
         return Correction(
             rows=path.state,
@@ -86,10 +77,6 @@ class FixedPointVariant(NewtonVariant):
             distance=path.residuals[-1] / equation.contraction,
             residuals=path.residuals,
             summed=True,
-            solver_residuals=(),
-            solver_iterations=path.gossip_rounds,
-            sample_gradients=path.evaluations * equation.rows,
-            hvps=path.gossip_rounds * equation.rows,
         )
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
@@ -108,20 +95,15 @@ class FixedPointVariant(NewtonVariant):
         shift, size = self.shift(run, correction), run.topology.n * run.model.size
         return calibrate_release_noise(self.protocol, shift, coordinates=size)
 
-    def noised(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        correction: Correction,
-        release: Release,
-    ) -> Tensor:
+    def add_noise(self, correction: Correction, release: Release) -> Tensor:
         """Release all models at once."""
         return release(correction.rows)
 
     def send(
-        self, run: TrainedRun, request: ForgetRequest, transport: Transport
-    ) -> None:
+        self, peers: ProtocolContext, correction: Correction, noised: Tensor
+    ) -> Tensor:
         """Send nothing: every peer computed its own model."""
+        return noised
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Describe how the bound on the distance was measured."""

@@ -7,10 +7,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.transport import Dissemination
-from dfl_unlearn.errors import (
-    InvalidHyperparameterError,
-    InvalidPrivacyParameterError,
-)
+from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
 from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
@@ -38,8 +35,92 @@ DIAGONALS = ("diag_fisher", "empirical_fisher")
 
 @dataclass(frozen=True, kw_only=True)
 class NewtonFields(UnlearningProtocol):
-    """Hyperparameters shared by all variants; documented in ``NewtonFisher``."""
+    """The hyperparameters of Newton/Fisher.
 
+    The usual ones come first, then those of the solver from ``solver`` on, and from
+    ``target`` on those of the release, which serve ablations.
+
+    Attributes:
+        epsilon: Privacy loss of the release.
+        delta: Failure probability of the guarantee.
+        residual_cap: Public bound on the distance of every peer's model to its target,
+            in parameter units (of all models jointly for ``dsgd_fixed_point``). The
+            noise is calibrated to it.
+        scope: The observer that the guarantee covers. ``joint`` sees all peers' final
+            models, and ``release`` one of them. ``view_joint`` sees all messages to
+            non-owner peers after the request, and ``view`` those to one such peer.
+            Under the view scopes the peers solve from zero on the retain set, so that
+            no message reveals the forget set. With ``curvature="local"`` the requester
+            instead corrects alone, from the residual recorded in training, which needs
+            a much larger ``residual_cap``.
+        recovery_rounds: Rounds of ordinary training on the retain set afterwards. They
+            are free post-processing only if all models are covered jointly.
+        noise_mode: ``simulated``: drawn from the seed, reproducible, not for
+            deployment. ``secure``: drawn from the operating system, exactly on a grid,
+            not reproducible, and calibrated by Rényi DP. That adds about 10% more
+            noise, and more for large models, where rounding to the grid adds up to
+            sqrt(P) / 1024 of the noise to the cap.
+        disclose_m: Whether the certificate states the size of the forget set.
+        convex_head: Certify the linear head of a neural network with a frozen feature
+            extractor. The run's data are its features (``data.features``); the
+            certificate covers only ``head`` and states what the extractor was trained
+            on.
+        solver: ``auto``: quasi-Newton steps down to ``residual_cap`` for a strongly
+            convex model, and Fisher steps with bounded work for any other. ``newton``:
+            plain Newton steps, which are also used if ``curvature``, ``damping``,
+            ``newton_steps`` or ``assume_stationary`` is changed, or
+            ``newton_steps_max`` is lowered.
+        curvature: ``exact_cg``: conjugate gradients on exact Hessian-vector products;
+            ``lissa``: a stochastic Hessian estimate; ``diag_fisher``,
+            ``empirical_fisher`` (observed labels), ``block`` (dense per layer),
+            ``kfac`` (Kronecker-factored) and ``full_empirical_fisher``: Fisher
+            information; ``local``: the requester's local Hessian, without messages (for
+            the view scopes see ``unlearning.protocols.newton.requester_only_variant``);
+            ``linearized_gossip``: exact, using only messages between neighbours. See
+            ``unlearning.protocols.newton.mean_model_variant``.
+        damping: Added to the curvature's diagonal. At 0, ``solver="auto"`` adapts it
+            for a neural network; plain Newton steps on one need about 0.1 to 1.
+        sparsify: Fraction of the Fisher diagonal to keep (the largest entries); the
+            others become ``damping``. None keeps all.
+        newton_steps: Minimum number of Newton steps.
+        newton_steps_max: Maximum number of Newton steps for reaching ``residual_cap``.
+        assume_stationary: Use only the gradient of the forget set, as if training had
+            converged, which needs no communication. If a certificate is possible, one
+            all-reduce then checks the result; above ``residual_cap`` it is heuristic.
+        target: ``consensus``: the minimizer of the global objective, for all peers.
+            ``dsgd_fixed_point``: the fixed point of D-SGD, one model per peer (for
+            full-batch cta with one local step and a constant learning rate; requires
+            ``curvature="linearized_gossip"`` and ``noise_placement="independent"``).
+        noise_placement: ``broadcast_model``: all peers adopt one noised model;
+            ``broadcast_correction``: each adds its multiple of one noised correction
+            (scope ``release`` only); ``independent``: each adds its part and its own
+            noise.
+        influence_weights: Multiple of the mean model's correction that each peer
+            applies if peers keep their local models: ``resolvent``, ``uniform``,
+            ``empirical`` or ``exact``; see
+            ``unlearning.certificates.correction_weights``.
+        align_to: If peers correct their local models, first gossip until these are
+            within this distance of their mean (joint Frobenius norm), which allows a
+            smaller ``residual_cap``. None skips this step.
+        calibration: Noise calibration. ``analytic`` gives the least sufficient noise;
+            ``rdp`` uses Rényi DP and adds more; ``classic`` is the textbook formula,
+            only for epsilon below 1; ``oracle_residual`` scales by the measured bound
+            instead of the cap. The last is for experiments and always heuristic, since
+            its noise scale leaks information about the forget set.
+        dissemination: ``tree`` (N-1 messages), ``flood`` (2|E|-N+1), ``push`` (rumour
+            spreading, about N per round) or ``gossip_average`` (2|E| per round; every
+            peer ends with a public multiple near 1); see ``engine.messages.transport``.
+        state_policy: Starting point of the next request. ``published_state``: the
+            noised models, so nothing else is stored. ``secret_state``: the corrected
+            models before noise, which every peer keeps private; they are closer
+            together, but an observer of them is not covered.
+        assume_secure_aggregation: Allow all-reduce under a view scope, assuming that
+            only the requester learns the sums and the points at which they are
+            evaluated. The simulator does not implement this, so the certificate is
+            conditional.
+    """
+
+    # Stored descriptions of the settings list the fields in this order.
     epsilon: float = 1.0
     delta: float = 1e-5
     scope: NewtonScope = "joint"

@@ -14,8 +14,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
-from dfl_unlearn.engine.messages.transport import Transport, multiples_after_broadcast
+from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
@@ -24,6 +23,7 @@ from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
     correction_weights,
 )
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import (
     GRADIENT_BOUND,
     MeanModelVariant,
@@ -66,9 +66,10 @@ class _LocalModelsVariant(MeanModelVariant):
         """Return whether the hyperparameters allow a certificate."""
         return self.recovery_keeps_guarantee
 
-    def aligned_models(self, run: TrainedRun, transport: Transport) -> Tensor:
+    def aligned_models(self, peers: ProtocolContext) -> Tensor:
         """Return the models after the gossip rounds that ``align_to`` requires."""
-        protocol, models = self.protocol, self.starting_models(run)
+        protocol, run, transport = self.protocol, peers.run, peers.transport
+        models = self.starting_models(run)
         if protocol.align_to is None:
             return models
         apart = float((models - models.mean(0)).norm())
@@ -83,7 +84,11 @@ class _LocalModelsVariant(MeanModelVariant):
         return models
 
     def weights(
-        self, run: TrainedRun, kept: Objective, request: ForgetRequest, rng: RngTree
+        self,
+        run: TrainedRun,
+        objective: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
     ) -> NDArray[np.float64]:
         """Return the multiple of the correction that each peer adds, ``(N,)``."""
         protocol, start = self.protocol, self.starting_models(run).mean(0)
@@ -91,27 +96,21 @@ class _LocalModelsVariant(MeanModelVariant):
         held = multiples_after_broadcast(
             run.topology, request.requester, protocol.dissemination
         )
-        return correction_weights(how, run, request, kept, start, rng) * held
+        return correction_weights(how, run, request, objective, start, rng) * held
 
     def distribute_correction(
-        self,
-        mean: Correction,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
+        self, mean: Correction, peers: ProtocolContext, objective: Objective
     ) -> Correction:
         """Add every peer's part; the bound grows by the largest peer distance."""
         assert mean.move is not None
+        run, request, transport = peers.run, peers.request, peers.transport
         how = self.protocol.influence_weights
-        weights = self.weights(run, kept, request, rng)
-        gradients, products = (kept.rows if how == "resolvent" else 0), 0
+        weights = self.weights(run, objective, request, peers.rng)
+        gradients, products = (objective.rows if how == "resolvent" else 0), 0
         if how == "exact":  # the replay and its derivative
             products = int(run.info.get("sample_gradients", 0))
             gradients = 2 * products
-        spent = gradients + 2 * products
-        transport.work(split_work_over_peers(spent, run.data.without(request)))
+        peers.compute(gradients, hvps=products)
         if how != "uniform":
             transport.all_reduce("influence weights", FLOAT_BYTES, request.requester)
         rows = mean.models + torch.from_numpy(weights)[:, None] * mean.move
@@ -119,14 +118,7 @@ class _LocalModelsVariant(MeanModelVariant):
         if self.measures(run):
             distance += self.norm_for_residual_cap(rows - mean.rows)
             transport.all_reduce("largest distance", FLOAT_BYTES, request.requester)
-        return replace(
-            mean,
-            rows=rows,
-            weights=weights,
-            distance=distance,
-            sample_gradients=mean.sample_gradients + gradients,
-            hvps=mean.hvps + products,
-        )
+        return replace(mean, rows=rows, weights=weights, distance=distance)
 
     def bytes_per_number(self, run: TrainedRun) -> int:
         """Return 8: a correction is sent in float64."""
@@ -172,10 +164,14 @@ class NoisedCorrectionVariant(_LocalModelsVariant):
         )
 
     def weights(
-        self, run: TrainedRun, kept: Objective, request: ForgetRequest, rng: RngTree
+        self,
+        run: TrainedRun,
+        objective: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
     ) -> NDArray[np.float64]:
         """Reject a weight that would leave a peer without noise."""
-        weights = super().weights(run, kept, request, rng)
+        weights = super().weights(run, objective, request, rng)
         if weights.min() <= 0:
             peer, how = int(weights.argmin()), self.protocol.influence_weights
             raise UnsupportedRequestError(
@@ -190,16 +186,16 @@ class NoisedCorrectionVariant(_LocalModelsVariant):
         least = 1.0 if correction is None else float(correction.weights.min())
         return super().shift(run, correction) / least
 
-    def noised(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        correction: Correction,
-        release: Release,
-    ) -> Tensor:
-        """Add multiples of one noised correction to the peers' models."""
+    def add_noise(self, correction: Correction, release: Release) -> Tensor:
+        """Release the correction of the mean model."""
         assert correction.move is not None
-        noised = release(correction.move)
+        return release(correction.move)
+
+    def send(
+        self, peers: ProtocolContext, correction: Correction, noised: Tensor
+    ) -> Tensor:
+        """Add multiples of the noised correction to the peers' models."""
+        super().send(peers, correction, noised)
         weights = torch.from_numpy(correction.weights)[:, None]
         return correction.models + weights * noised
 
@@ -243,15 +239,17 @@ class IndependentNoiseVariant(_LocalModelsVariant):
             seen=run.topology.n if self.protocol.scope == "joint" else 1,
         )
 
-    def noised(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        correction: Correction,
-        release: Release,
-    ) -> Tensor:
+    def add_noise(self, correction: Correction, release: Release) -> Tensor:
         """Release every peer's model separately."""
         return torch.stack([release(row) for row in correction.rows])
+
+    def send(
+        self, peers: ProtocolContext, correction: Correction, noised: Tensor
+    ) -> Tensor:
+        """Send the correction, to which every peer has added its own noise."""
+        assert correction.move is not None
+        super().send(peers, correction, correction.move)
+        return noised
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Add the assumption on the joint sensitivity of the releases."""

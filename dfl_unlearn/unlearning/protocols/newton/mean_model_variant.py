@@ -1,7 +1,7 @@
 """Variant that corrects the mean model and broadcasts one noised model.
 
 The target is the minimizer of the global objective on the retain set. Gradients and
-curvature are all-reduced (``correction_path``), with one of these estimates:
+curvature are all-reduced (``correction_solvers``), with one of these estimates:
 
 ============================  ====================================================
 ``curvature``                 estimate of the Hessian of the retain-set objective
@@ -22,7 +22,7 @@ to the target, however the model was found (``docs/derivations.md`` D4). In that
 line search keeps poor estimates from diverging, and steps continue until
 ``residual_cap`` is met or ``newton_steps_max`` is reached. Otherwise ``newton_steps``
 steps are taken without a line search, and the certificate is heuristic. With the
-default hyperparameters, ``correction_path`` takes cheaper steps instead.
+default hyperparameters, ``correction_solvers`` takes cheaper steps instead.
 """
 
 import math
@@ -34,7 +34,6 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.block_fisher import (
@@ -47,7 +46,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
     Objective,
     check_labels_can_be_sampled,
 )
-from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
 )
@@ -57,7 +56,6 @@ from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     infinite_bound,
 )
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
-    FLOAT_BYTES,
     Correction,
     NewtonVariant,
     check_view_scope_supported,
@@ -98,67 +96,42 @@ class MeanModelVariant(NewtonVariant):
                 "'diag_fisher'"
             )
 
-    def correct(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> Correction:
+    def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
         """Correct the mean model and give every peer its part."""
-        protocol, n, provable = self.protocol, run.topology.n, self.measures(run)
-        models = self.aligned_models(run, transport)
-        start = self.common_start(run, request, transport)
+        protocol, run, provable = self.protocol, peers.run, self.measures(peers.run)
+        models, start = self.aligned_models(peers), self.common_start(peers)
         aims = provable and not protocol.assume_stationary
-        gradient_norm = self.cap_share * protocol.residual_cap * kept.model.l2
+        # By strong convexity, |theta - minimizer| <= |grad F-(theta)| / lambda.
+        gradient_norm = self.cap_share * protocol.residual_cap * run.model.l2
+        target = gradient_norm if aims else None
         path = correct_mean_model(
-            protocol,
-            run,
-            kept,
-            start,
-            request,
-            rng,
-            transport,
-            target=gradient_norm if aims else None,
-            measures=provable,
+            protocol, peers, objective, start, target=target, measures=provable
         )
         mean = Correction(
-            rows=path.theta.expand(n, -1),
+            rows=path.theta.expand_as(models),
             models=models,
             move=path.theta - start,
-            weights=np.ones(n),
+            weights=np.ones(len(models)),
             distance=path.residuals[-1] / run.model.l2 if provable else math.inf,
             residuals=path.residuals,
             summed=aims,
             solver_residuals=path.solver_residuals,
-            solver_iterations=path.solver_iterations,
-            sample_gradients=path.sample_gradients,
-            hvps=path.hvps,
             note=path.note,
         )
-        return self.distribute_correction(mean, run, kept, request, rng, transport)
+        return self.distribute_correction(mean, peers, objective)
 
-    def common_start(
-        self, run: TrainedRun, request: ForgetRequest, transport: Transport
-    ) -> Tensor:
+    def common_start(self, peers: ProtocolContext) -> Tensor:
         """Return the starting point of the steps, ``(P,)`` float64."""
-        payload = FLOAT_BYTES * run.model.size
-        transport.all_reduce("mean model", payload, request.requester)
-        return self.starting_models(run).mean(0)
+        mean = self.starting_models(peers.run).mean(0)
+        peers.transport.all_reduce("mean model", mean.nbytes, peers.request.requester)
+        return mean
 
-    def aligned_models(self, run: TrainedRun, transport: Transport) -> Tensor:
+    def aligned_models(self, peers: ProtocolContext) -> Tensor:
         """Return the peers' models before the correction, ``(N, P)`` float64."""
-        return self.starting_models(run)
+        return self.starting_models(peers.run)
 
     def distribute_correction(
-        self,
-        mean: Correction,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
+        self, mean: Correction, peers: ProtocolContext, objective: Objective
     ) -> Correction:
         """Distribute the corrected mean model; here every peer adopts it."""
         return mean
@@ -242,23 +215,14 @@ class FromZeroVariant(MeanModelVariant):
         """Reject a model whose result would depend on the starting point."""
         check_view_scope_supported(run)
 
-    def common_start(
-        self, run: TrainedRun, request: ForgetRequest, transport: Transport
-    ) -> Tensor:
+    def common_start(self, peers: ProtocolContext) -> Tensor:
         """Return zeros, which needs no communication."""
-        return torch.zeros(run.model.size, dtype=torch.float64)
+        return torch.zeros(peers.run.model.size, dtype=torch.float64)
 
-    def correct(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> Correction:
+    def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
         """Solve from zero, and note that the trained models were not used."""
         return replace(
-            super().correct(run, kept, request, rng, transport),
+            super().correct(peers, objective),
             move=None,
             note=f"Under scope {self.protocol.scope}, Newton/Fisher does not use the "
             "trained models: it solves from zero on the retain set, so that no "

@@ -46,18 +46,14 @@ from torch import Tensor
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import (
-    MissingRecordError,
-    ResidualExceedsCapError,
-)
+from dfl_unlearn.errors import MissingRecordError, ResidualExceedsCapError
 from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
     requester_only_bound,
@@ -82,16 +78,9 @@ class RequesterAloneVariant(NewtonVariant):
                 "or retrain"
             )
 
-    def correct(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> Correction:
+    def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
         """Correct without communication and without other peers' samples."""
-        return correct_from_owner_data_only(run, request)
+        return _correct_from_owner_data_only(peers)
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return the bound left by half of the removed gradient."""
@@ -146,11 +135,12 @@ class RequesterAloneVariant(NewtonVariant):
         )
 
 
-def correct_from_owner_data_only(run: TrainedRun, request: ForgetRequest) -> Correction:
+def _correct_from_owner_data_only(peers: ProtocolContext) -> Correction:
     """Correct the common model from the owners' local information only.
 
     The result's distance is the smallest bound that the owners can verify locally.
     """
+    run, request = peers.run, peers.request
     model, data, record = run.model, run.data, run.record
     assert record is not None
     theta = run.state.mean()
@@ -159,29 +149,31 @@ def correct_from_owner_data_only(run: TrainedRun, request: ForgetRequest) -> Cor
     decay = removal.decay(model, theta)
     own = parts.get(request.requester, torch.zeros_like(theta)) + decay
     residual = removal.kappa * record.training_residual[run.state.round]
-    way = (residual + float(own.norm())) / model.l2 if len(parts) == 1 else math.inf
-    guess = _local_newton_step(run, request, theta, own, way)
+    path_length = (
+        (residual + float(own.norm())) / model.l2 if len(parts) == 1 else math.inf
+    )
+    step = _local_newton_step(run, request, theta, own, path_length)
     others = [p for o, p in parts.items() if o != request.requester]
     rounding = 4 * torch.finfo(torch.float64).eps
-    rounding *= float(theta.norm() + guess.move.norm())
-    room = guess.error
+    rounding *= float(theta.norm() + step.move.norm())
+    room = step.error
     if others:
         room = _uncorrected_bound(
             removal, parts, room, float(decay.norm()), request, data.owner
         )
+    products = {request.requester: len(step.residuals) * step.rows}
+    peers.compute({i: int(data.retained[i]) for i in request.peers}, hvps=products)
+    peers.count(solver_iterations=len(step.residuals))
     n, total = run.topology.n, torch.stack([own, *others]).sum(0)
     return Correction(
-        rows=(theta + guess.move).expand(n, -1),
+        rows=(theta + step.move).expand(n, -1),
         models=theta.expand(n, -1),
-        move=guess.move,
+        move=step.move,
         weights=np.ones(n),
         distance=(residual + room) / model.l2 + rounding,
         residuals=(residual + float(total.norm()),),
         summed=False,
-        solver_residuals=guess.residuals,
-        solver_iterations=len(guess.residuals),
-        sample_gradients=int(data.retained[list(request.peers)].sum()),
-        hvps=len(guess.residuals) * guess.rows,
+        solver_residuals=step.residuals,
     )
 
 
@@ -196,13 +188,21 @@ class _LocalStep:
 
 
 def _local_newton_step(
-    run: TrainedRun, request: ForgetRequest, theta: Tensor, own: Tensor, way: float
+    run: TrainedRun,
+    request: ForgetRequest,
+    theta: Tensor,
+    own: Tensor,
+    path_length: float,
 ) -> _LocalStep:
     """Return -A^-1 r / 2 and its error, using only the requester's samples."""
     model, data = run.model, run.data.without(request)
     size = float(own.norm())
     mine = (data.owner == request.requester) & data.keep
-    share = _min_curvature_fraction(run, mine, way) if mine.any() and size > 0 else 0.0
+    share = (
+        _min_curvature_fraction(run, mine, path_length)
+        if mine.any() and size > 0
+        else 0.0
+    )
     if share == 0:
         return _LocalStep(
             move=-own / (2 * model.l2), error=size / 2, residuals=(), rows=0
@@ -229,7 +229,7 @@ def _local_newton_step(
 
 
 def _min_curvature_fraction(
-    run: TrainedRun, mine: NDArray[np.bool_], way: float
+    run: TrainedRun, mine: NDArray[np.bool_], path_length: float
 ) -> float:
     """Return s, the least fraction of the requester's curvature along the path."""
     model = run.model
@@ -237,7 +237,7 @@ def _min_curvature_fraction(
         return 0.0
     if model.loss_name == "squared-error":
         return 1.0
-    if way == math.inf:
+    if path_length == math.inf:
         return 0.0
     x = run.data.store.inputs[torch.from_numpy(np.flatnonzero(mine))]
     norms = as_float_inputs(x, torch.float64).flatten(1).square().sum(1)
@@ -245,7 +245,7 @@ def _min_curvature_fraction(
     steepness = math.sqrt(float(norms.max()) + bias)
     if model.loss_name == "cross-entropy":
         steepness *= math.sqrt(2)
-    change = steepness * way
+    change = steepness * path_length
     return -math.expm1(-change) / change if change > 0 else 1.0
 
 

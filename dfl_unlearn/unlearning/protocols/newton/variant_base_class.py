@@ -11,19 +11,18 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport, multiples_after_broadcast
 from dfl_unlearn.engine.personal_state import UNNOISED
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError, UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING_SHARE
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     observers_without_prior_view,
     scaled_broadcast_notes,
     strong_convexity_assumptions,
 )
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.noise import (
@@ -55,9 +54,6 @@ class Correction:
         residuals: Residual norms at the start and after every step.
         summed: Whether these are norms of all-reduced sums that bound distances.
         solver_residuals: Residuals of the linear solver.
-        solver_iterations: Its iterations.
-        sample_gradients: Per-sample gradients taken.
-        hvps: Per-sample Hessian-vector products taken.
         note: A sentence for the user about the correction; empty for none.
     """
 
@@ -68,10 +64,7 @@ class Correction:
     distance: float
     residuals: tuple[float, ...]
     summed: bool
-    solver_residuals: tuple[float, ...]
-    solver_iterations: int
-    sample_gradients: int
-    hvps: int
+    solver_residuals: tuple[float, ...] = ()
     note: str = ""
 
 
@@ -116,15 +109,8 @@ class NewtonVariant(ABC):
         """Reject a run that this variant cannot correct."""
 
     @abstractmethod
-    def correct(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> Correction:
-        """Return every peer's model before the noise; ``kept`` is the objective."""
+    def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
+        """Return every peer's model before the noise, for the retain objective."""
 
     @abstractmethod
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
@@ -136,8 +122,8 @@ class NewtonVariant(ABC):
         After a request with ``secret_state`` they are those from before its noise.
         """
         secret = self.protocol.state_policy == "secret_state"
-        kept = run.state.slots.get(UNNOISED) if secret else None
-        return (run.state.params if kept is None else kept).double()
+        unnoised = run.state.slots.get(UNNOISED) if secret else None
+        return (run.state.params if unnoised is None else unnoised).double()
 
     def measures(self, run: TrainedRun) -> bool:
         """Return whether the correction has a finite bound on its distance."""
@@ -167,36 +153,21 @@ class NewtonVariant(ABC):
         ulp = torch.finfo(run.state.params.dtype).eps
         return 2 * ulp * self.norm_for_residual_cap(correction.rows)
 
-    def noised(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        correction: Correction,
-        release: Release,
-    ) -> Tensor:
-        """Return every peer's model with its noise, ``(N, P)`` float64."""
-        held = multiples_after_broadcast(
-            run.topology, request.requester, self.protocol.dissemination
-        )
-        return torch.from_numpy(held)[:, None] * release(correction.rows[0])
+    def add_noise(self, correction: Correction, release: Release) -> Tensor:
+        """Return what is released: the one corrected model, ``(P,)`` float64."""
+        return release(correction.rows[0])
 
     def noise_multiple(self, correction: Correction) -> float:
         """Return the multiple of the noise at a peer, as a root mean square."""
         return 1.0
 
     def send(
-        self, run: TrainedRun, request: ForgetRequest, transport: Transport
-    ) -> None:
-        """Broadcast the result to all peers."""
-        transport.broadcast(
-            request.requester,
-            self.sent,
-            run.model.size * self.bytes_per_number(run),
-            self.protocol.dissemination,
-            run.rng.numpy(
-                "walk", who=request.requester, request=request.request_id, draw=1
-            ),
-        )
+        self, peers: ProtocolContext, correction: Correction, noised: Tensor
+    ) -> Tensor:
+        """Broadcast the release; return every peer's model, ``(N, P)`` float64."""
+        source, how = peers.request.requester, self.protocol.dissemination
+        nbytes = len(noised) * self.bytes_per_number(peers.run)
+        return peers.broadcast(source, noised, self.sent, how=how, nbytes=nbytes)
 
     def bytes_per_number(self, run: TrainedRun) -> int:
         """Return the bytes per transmitted number."""

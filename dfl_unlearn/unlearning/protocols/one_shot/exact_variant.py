@@ -1,29 +1,26 @@
 """The variant for ``ridge-head``: subtract the forget set's sums and solve again."""
 
+from dataclasses import replace
+
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import EMPTY_POSITIONS, NEVER_HAD, Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
-from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.unlearning.certificates.exact import certify_exact, keeps_divisors
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
 
 
-def unlearn_exactly(
-    protocol: UnlearningProtocol,
-    run: TrainedRun,
-    request: ForgetRequest,
-    statistics: Statistics,
-) -> tuple[Outcome, Statistics]:
-    """Give every peer the retrained model; also return the reduced statistics."""
-    data, requester, transport = run.data, request.requester, run.transport()
+def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statistics:
+    """Give every peer the retrained model; return the reduced statistics."""
+    run, request, transport = peers.run, peers.request, peers.transport
+    data, requester = run.data, request.requester
     sums, cost = RidgeSums(**statistics.shared), RidgeCost.of(data)
     transfer_to_requester.send_statistics_to_requester(transport, statistics, requester)
-    gradients = 0
+    # X'X and X'Y are integer sums over samples, so subtraction is exact.
     if (
         sums.per_class
         and request.class_id is not None
@@ -41,30 +38,16 @@ def unlearn_exactly(
             sums_bytes=cost.sums_bytes(sums.per_class),
         ):
             counts = {requester: sum(counts.values())}
-        amounts = {peer: count * cost.cost_per_sample for peer, count in counts.items()}
-        gradients = transfer_to_requester.log_gradient_counts(transport, amounts)
-    theta = solve_ridge(sums, data.without(request), run.model.l2)
-    theta = theta.to(run.state.params.dtype)
-    gradients += transfer_to_requester.log_gradient_counts(
-        transport, {requester: cost.solve}
-    )
+        peers.compute({peer: m * cost.cost_per_sample for peer, m in counts.items()})
+    theta = solve_ridge(sums, peers.retain, run.model.l2).to(run.state.params.dtype)
+    peers.compute({requester: cost.solve})
     reduced = Statistics(shared={"gram": sums.gram, "cross": sums.cross})
     reduced = transfer_to_requester.assign_statistics_holder(
         transport, reduced, request
     )
-    transport.broadcast(requester, "model", theta.nbytes, "tree")
-    transport.correct()
-    outcome = Outcome(
-        run=run,
-        request=request,
-        protocol=protocol,
-        state=PeerState(params=theta.repeat(data.n, 1), round=run.config.rounds),
-        certificate=_certificate(run, request),
-        cost=Cost(sample_gradients=gradients),
-        ledger=run.ledger,
-        messages=transport.log,
-    )
-    return outcome, reduced
+    peers.adopt(peers.broadcast(requester, theta))
+    peers.state = replace(peers.state, round=run.config.rounds)
+    return reduced
 
 
 def _is_whole_class(run: TrainedRun, request: ForgetRequest) -> bool:
@@ -73,7 +56,8 @@ def _is_whole_class(run: TrainedRun, request: ForgetRequest) -> bool:
     return bool(((of_class & run.data.keep) == request.mask(run.data)).all())
 
 
-def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
+def ridge_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
+    """Return the certificate of ``subtract_and_solve``."""
     return certify_exact(
         run,
         request,

@@ -1,7 +1,7 @@
 """The variants that release a noised model: from a Hessian, or Kronecker factors.
 
-Noise, ledger and certificate are those of ``newton-fisher`` (``newton.pipeline``);
-only the correction differs.
+Noise, ledger and certificate are those of ``newton-fisher``; only the
+correction differs.
 """
 
 import math
@@ -14,7 +14,6 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -30,7 +29,7 @@ from dfl_unlearn.models.curvature.stored.kfac_step import (
     kfac_step_and_cost,
     kronecker_factor_sums,
 )
-from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
 )
@@ -40,7 +39,6 @@ from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
 )
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
-    FLOAT_BYTES,
     Correction,
     NewtonVariant,
 )
@@ -51,12 +49,14 @@ class StoredStatisticsVariant(NewtonVariant):
     """Correction of one request at its requester, from stored statistics.
 
     Attributes:
-        statistics: The stored statistics; ``correct`` replaces them with reduced ones.
+        statistics: The stored statistics; ``subtract_forget_set`` reduces them.
         contents: Their description in the certificate.
+        has_solver: Whether ``continue_with_solver`` can improve on the step.
     """
 
     method = "one-shot-newton"
     contents = ""
+    has_solver = False
 
     def __init__(
         self,
@@ -75,33 +75,9 @@ class StoredStatisticsVariant(NewtonVariant):
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Do nothing; ``OneShotNewton.check`` validates the run."""
 
-    def correct(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> Correction:
-        """Reduce the statistics and take the step."""
-        transfer_to_requester.send_statistics_to_requester(
-            transport, self.statistics, request.requester
-        )
-        correction = self.step(run, kept, request, transport)
-        self.statistics = transfer_to_requester.assign_statistics_holder(
-            transport, self.statistics, request
-        )
-        return correction
-
     @abstractmethod
-    def step(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        transport: Transport,
-    ) -> Correction:
-        """Return the correction, once the requester has the statistics."""
+    def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
+        """Reduce the statistics at the requester; ``correct`` then takes the step."""
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return an infinite bound, with the reason."""
@@ -132,84 +108,36 @@ class StoredHessianVariant(StoredStatisticsVariant):
     """
 
     contents = "sums of gradients and Hessians"
+    has_solver = True
 
-    def step(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        transport: Transport,
-    ) -> Correction:
-        """Take the step; if its bound exceeds the cap, continue with the solver."""
-        protocol, model, requester = self.protocol, run.model, request.requester
-        gradients = self._subtract_forget_set(run, kept, request, transport)
-        shared = self.statistics.shared
-        start = shared["point"]
-        found = newton_step.newton_step(
-            model,
-            shared["sums"],
-            start,
-            shared["maxima"],
-            rounding=float(shared["rounding"]),
+    def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
+        """Return point - H^-1 g, for the sums g and H over the retain set."""
+        model, shared = peers.run.model, self.statistics.shared
+        start, rounding = shared["point"], float(shared["rounding"])
+        step = newton_step.newton_step(
+            model, shared["sums"], start, shared["maxima"], rounding=rounding
         )
-        gradients += transfer_to_requester.log_gradient_counts(
-            transport, {requester: newton_step.newton_step_cost(model)}
-        )
-        self._bound = found.distance
-        correction = replace(
-            _correction_without_bound(run, start, found.move, gradients),
-            distance=found.distance,
-            residuals=(found.gradient_norm,),
-        )
-        if found.distance <= protocol.residual_cap or protocol.views:
-            return correction
-        transport.broadcast(requester, "model", FLOAT_BYTES * model.size, "tree")
-        path = correct_mean_model(
-            protocol,
-            run,
-            kept,
-            start + found.move,
-            request,
-            run.rng,
-            transport,
-            target=protocol.residual_cap * model.l2,
-            measures=True,
-        )
+        peers.compute({peers.request.requester: newton_step.newton_step_cost(model)})
+        self._bound = step.distance
         return replace(
-            _correction_without_bound(
-                run, start, path.theta - start, gradients + path.sample_gradients
-            ),
-            rows=path.theta.expand(run.topology.n, -1),
-            distance=path.residuals[-1] / model.l2,
-            residuals=(found.gradient_norm, *path.residuals),
-            hvps=path.hvps,
-            solver_iterations=path.solver_iterations,
-            note="The error bound of the single step exceeded "
-            f"residual_cap={protocol.residual_cap:.3g}, so one-shot-newton "
-            "continued with the solver of newton-fisher on all retained data; "
-            "its cost includes that. The model ridge-head never needs this.",
+            _correction_without_bound(peers.run, start, step.move),
+            distance=step.distance,
+            residuals=(step.gradient_norm,),
         )
 
-    def _subtract_forget_set(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        transport: Transport,
-    ) -> int:
-        """Subtract the forget set and apply the new weights; return the work.
+    def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
+        """Subtract the forget set and apply the new weights.
 
         The weights of all samples change by a common factor. Under uniform peer weights
         an owner's retained samples change by a different one, which its local sums
         correct.
         """
+        run, request = peers.run, peers.request
         model, data = run.model, run.data
         shared, own = self.statistics.shared, dict(self.statistics.own)
         forgotten = request.mask(data)
-        old, new = (
-            objective_sample_weights(data, run.config.peer_weighting),
-            kept.weights,
-        )
+        old = objective_sample_weights(data, run.config.peer_weighting)
+        new = objective.weights
         retained = np.flatnonzero(new > 0)
         others = retained[~np.isin(data.owner[retained], request.peers)]
         sample = (others if len(others) else retained)[0]
@@ -229,25 +157,17 @@ class StoredHessianVariant(StoredStatisticsVariant):
             else:
                 own.pop(owner, None)
         # The accumulated error is scaled, and the subtracted terms add as much again.
-        rounding = shared[
-            "rounding"
-        ] * growth + 2 * growth * newton_step.rounding_error_bound(
-            model, len(data.store)
-        )
+        error = newton_step.rounding_error_bound(model, len(data.store))
+        rounding = shared["rounding"] * growth + 2 * growth * error
         self.statistics = Statistics(
             shared={**shared, "sums": total, "rounding": rounding}, own=own
         )
-        counts, each = (
-            transfer_to_requester.forget_set_size_per_owner(run, request),
-            newton_step.hessian_cost_per_sample(model),
-        )
-        gradients = transfer_to_requester.log_gradient_counts(
-            transport, {i: m * each for i, m in counts.items()}
-        )
+        counts = transfer_to_requester.forget_set_size_per_owner(run, request)
+        each = newton_step.hessian_cost_per_sample(model)
+        peers.compute({i: m * each for i, m in counts.items()})
         transfer_to_requester.gather_forget_set_at_requester(
-            transport, counts, request.requester, sums_bytes=total.nbytes
+            peers.transport, counts, request.requester, sums_bytes=total.nbytes
         )
-        return gradients
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Report the bound after the single step, whether or not it met the cap."""
@@ -291,45 +211,40 @@ class StoredFactorsVariant(StoredStatisticsVariant):
 
     contents = "Kronecker factors of the Fisher information"
 
-    def step(
-        self,
-        run: TrainedRun,
-        kept: Objective,
-        request: ForgetRequest,
-        transport: Transport,
-    ) -> Correction:
-        """Step from the common model, away from the forget set."""
+    def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
+        """Subtract the forget set's factors, at the point of the stored ones."""
+        run, request = peers.run, peers.request
         data, config, shared = run.data, run.config, self.statistics.shared
         forgotten, requester = request.mask(data), request.requester
         # Choosing the damping needs every forgotten sample.
         size = data.store.inputs[0].nbytes + data.store.labels[0].nbytes
         counts = transfer_to_requester.forget_set_size_per_owner(run, request)
         transfer_to_requester.gather_forget_set_at_requester(
-            transport, counts, requester, sample_bytes=size
+            peers.transport, counts, requester, sample_bytes=size
         )
         weights = shared["weights"].numpy()
-        forget = replace(kept, weights=np.where(forgotten, weights, 0.0))
+        self._forget = replace(objective, weights=np.where(forgotten, weights, 0.0))
         left = torch.from_numpy(np.where(forgotten, 0.0, weights))
         point = shared["point"].to(config.torch_dtype)
-        part = kronecker_factor_sums(forget, point, label_sampling_uniforms(run))
-        retained = replace(part, sums=shared["sums"] - part.sums)
-        start = (
-            run.state.mean()
-        )  # ``point``, or the model broadcast by an earlier request
-        move, spent = kfac_step_and_cost(
-            forget,
-            start.to(config.torch_dtype),
-            retained,
-            retained_weight=float(left.sum()),
+        part = kronecker_factor_sums(self._forget, point, label_sampling_uniforms(run))
+        self._factors = replace(part, sums=shared["sums"] - part.sums)
+        self.statistics = Statistics(
+            shared={**shared, "sums": self._factors.sums, "weights": left}
+        )
+
+    def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
+        """Step from the common model, away from the forget set."""
+        run = peers.run
+        start = run.state.mean()  # the stored point, or an earlier request's model
+        move, work = kfac_step_and_cost(
+            self._forget,
+            start.to(run.config.torch_dtype),
+            self._factors,
+            retained_weight=float(self.statistics.shared["weights"].sum()),
             step_sizes=_summed_learning_rates(run),
         )
-        self.statistics = Statistics(
-            shared={**shared, "sums": retained.sums, "weights": left}
-        )
-        gradients = transfer_to_requester.log_gradient_counts(
-            transport, {requester: part.work + spent}
-        )
-        return _correction_without_bound(run, start, move, gradients)
+        peers.compute({peers.request.requester: self._factors.work + work})
+        return _correction_without_bound(run, start, move)
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Return an empty string: no distance is bounded."""
@@ -359,6 +274,32 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         return ()
 
 
+def continue_with_solver(
+    protocol: NewtonFields,
+    peers: ProtocolContext,
+    objective: Objective,
+    step: Correction,
+) -> Correction:
+    """Minimize on all retained data, from a step whose bound exceeds the cap."""
+    run, start = peers.run, step.models[0]
+    peers.broadcast(peers.request.requester, step.rows[0])
+    target = protocol.residual_cap * run.model.l2
+    path = correct_mean_model(
+        protocol, peers, objective, step.rows[0], target=target, measures=True
+    )
+    return replace(
+        step,
+        rows=path.theta.expand_as(step.rows),
+        move=path.theta - start,
+        distance=path.residuals[-1] / run.model.l2,
+        residuals=(*step.residuals, *path.residuals),
+        note="The error bound of the single step exceeded "
+        f"residual_cap={protocol.residual_cap:.3g}, so one-shot-newton continued with "
+        "the solver of newton-fisher on all retained data; its cost includes that. The "
+        "model ridge-head never needs this.",
+    )
+
+
 def _summed_learning_rates(run: TrainedRun) -> float:
     """Return the sum of training's learning rates over a peer's steps, on average."""
     config, local = run.config, run.config.local
@@ -367,7 +308,7 @@ def _summed_learning_rates(run: TrainedRun) -> float:
 
 
 def _correction_without_bound(
-    run: TrainedRun, start: Tensor, move: Tensor, gradients: int
+    run: TrainedRun, start: Tensor, move: Tensor
 ) -> Correction:
     """Return a step that all peers take, without a bound."""
     n = run.topology.n
@@ -379,8 +320,4 @@ def _correction_without_bound(
         distance=math.inf,
         residuals=(),
         summed=False,
-        solver_residuals=(),
-        solver_iterations=0,
-        sample_gradients=gradients,
-        hvps=0,
     )

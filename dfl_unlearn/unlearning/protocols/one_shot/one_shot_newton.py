@@ -1,4 +1,19 @@
-"""The ``one-shot-newton`` protocol: hyperparameters and choice of variant by model.
+r"""One-shot Newton: one correction at the requester, from stored curvature.
+
+With the defaults, for a strongly convex model (``correct_at_requester``):
+
+1. The requester holds the sums g and H of all gradients and Hessians at the trained
+   model :math:`\hat\theta` (``send_statistics_to_requester``).
+2. Subtract the terms of the forget set (``subtract_forget_set``).
+3. Step to :math:`\hat\theta - H^{-1} g`, and bound the distance from there to the
+   minimizer (``correct``).
+4. If the bound exceeds ``residual_cap``, minimize on all retained data
+   (``continue_with_solver``).
+5. Add Gaussian noise that is calibrated to ``residual_cap`` (``state_guarantee``).
+6. Broadcast the result, which all peers adopt.
+
+For a neural network, Kronecker factors replace H, and nothing is proven. For
+``ridge-head`` the step is exact and needs no noise (``subtract_and_solve``).
 
 It follows the idea of Wu et al., *Certified Unlearning in Decentralized Federated
 Learning* (arXiv 2601.06436): the requester corrects the model and broadcasts the
@@ -7,8 +22,8 @@ result. The stored statistics, the bound and the exact variant are ours; see
 """
 
 import math
-from dataclasses import dataclass, replace
-from typing import Literal
+from dataclasses import dataclass
+from typing import Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
@@ -21,17 +36,29 @@ from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
-from dfl_unlearn.unlearning.protocols.newton import pipeline
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, protocols
+from dfl_unlearn.unlearning.protocols.newton import checks
+from dfl_unlearn.unlearning.protocols.newton.certificate import state_guarantee
+from dfl_unlearn.unlearning.protocols.newton.diagnostics import diagnostics
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import (
     SECOND_ORDER,
     NewtonFisher,
 )
-from dfl_unlearn.unlearning.protocols.one_shot.exact_variant import unlearn_exactly
+from dfl_unlearn.unlearning.protocols.one_shot.exact_variant import (
+    ridge_certificate,
+    subtract_and_solve,
+)
 from dfl_unlearn.unlearning.protocols.one_shot.noisy_variants import (
     StoredFactorsVariant,
     StoredHessianVariant,
     StoredStatisticsVariant,
+    continue_with_solver,
+)
+from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
+    assign_statistics_holder,
+    send_statistics_to_requester,
 )
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
@@ -153,7 +180,7 @@ class OneShotNewton(SupportAttributes):
                     "'view_joint'; a message without noise is needed: leave it out"
                 )
         if stored.statistics_kind(run.model) != "ridge":
-            pipeline.check_run_request_and_budget(
+            checks.check_run_request_and_budget(
                 self._variant(run, request, statistics), run, request
             )
 
@@ -165,44 +192,23 @@ class OneShotNewton(SupportAttributes):
         return variant.planned_releases(run).sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Correct the model at the requester and broadcast it.
-
-        Args:
-            run: The trained run.
-            request: The resolved request.
-            rng: The run's random streams.
-
-        Returns:
-            The outcome; its personal state is the reduced statistics.
-
-        Raises:
-            ResidualExceedsCapError: If ``residual_cap`` is exceeded; nothing is
-                released.
-        """
-        statistics, cost = (
-            stored.Statistics.find_for_run(run),
-            run.info.get(stored.PREPARATION),
-        )
+        """Return the outcome; its personal state is the reduced statistics."""
+        statistics = stored.Statistics.find_for_run(run)
+        cost = run.info.get(stored.PREPARATION)
         with untimed():
             if statistics is None or not stored.match_features(statistics, run):
                 statistics, cost = stored.compute_curvature_statistics(run)
             elif statistics.holder is not None:
                 cost = None  # an earlier request has reported it
+        peers = ProtocolContext(self, run, request, rng)
         if stored.statistics_kind(run.model) == "ridge":
-            outcome, reduced = unlearn_exactly(self, run, request, statistics)
+            reduced = subtract_and_solve(peers, statistics)
+            fields: dict[str, Any] = {"certificate": ridge_certificate(run, request)}
         else:
             variant = self._variant(run, request, statistics)
-            outcome = pipeline.unlearn(variant, run, request, rng)
-            reduced = variant.statistics
-        retained = run.data.without(request)
-        return replace(
-            outcome,
-            protocol=self,
-            personal=reduced.to_personal_state(
-                outcome.state, retained, request.requester
-            ),
-            preparation=None if cost is None else Cost(**cost),
-        )
+            reduced, fields = correct_at_requester(peers, variant)
+        own = reduced.to_personal_state(peers.state, peers.retain, request.requester)
+        return peers.outcome(personal=own, preparation=cost, **fields)
 
     def _variant(
         self, run: TrainedRun, request: ForgetRequest, statistics: stored.Statistics
@@ -222,3 +228,30 @@ class OneShotNewton(SupportAttributes):
             noise_mode=self.noise_mode,
             recovery_rounds=0,
         )
+
+
+def correct_at_requester(
+    peers: ProtocolContext, variant: StoredStatisticsVariant
+) -> tuple[stored.Statistics, dict[str, Any]]:
+    """Execute one-shot Newton; return the reduced statistics and the diagnostics."""
+    protocol, request = variant.protocol, peers.request
+    objective = network_objective(peers.run, peers.retain)
+    # 1, 2. g and H become sums over the retain set, of which no sample is read.
+    send_statistics_to_requester(peers.transport, variant.statistics, request.requester)
+    variant.subtract_forget_set(peers, objective)
+    with checks.redact_solver_errors(protocol, peers.run):
+        # 3. theta = point - H^-1 g, with a bound on its distance to the minimizer.
+        correction = variant.correct(peers, objective)
+        # 4. The solver's messages have no noise, so a view scope rules it out.
+        too_far = not correction.distance <= protocol.residual_cap
+        if too_far and variant.has_solver and not protocol.views:
+            correction = continue_with_solver(protocol, peers, objective, correction)
+    reduced = assign_statistics_holder(peers.transport, variant.statistics, request)
+    # 5. theta + N(0, sigma^2 I), where sigma hides any shift up to residual_cap.
+    statement = state_guarantee(variant, peers, correction)
+    certificate, gaussian = statement.certificate, statement.plan.release
+    noised = peers.release(correction.rows[0], certificate, part=gaussian)
+    # 6. N - 1 messages along a tree.
+    models = variant.send(peers, correction, noised)
+    peers.adopt(models)
+    return reduced, diagnostics(variant, peers, correction, statement, models)

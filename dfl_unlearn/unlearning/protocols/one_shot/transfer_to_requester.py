@@ -72,14 +72,6 @@ def gather_forget_set_at_requester(
     return summed
 
 
-def log_gradient_counts(transport: Transport, amounts: Mapping[int, float]) -> int:
-    """Log per-sample gradients by peer, and return their sum."""
-    transport.work(
-        np.array([*amounts.values()], dtype=np.float64), np.array([*amounts])
-    )
-    return round(sum(amounts.values()))
-
-
 def assign_statistics_holder(
     transport: Transport, reduced: Statistics, request: ForgetRequest
 ) -> Statistics:

@@ -1,0 +1,113 @@
+"""Checks shared by all Newton/Fisher variants."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
+from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.trainers.interface import optional_method
+from dfl_unlearn.errors import (
+    NumericalError,
+    ResidualExceedsCapError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import check_is_dsgd
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    check_multiple_peers,
+    check_privacy_budget,
+)
+from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
+    reject_secure_after_seeded,
+)
+from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import NewtonVariant
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_trainer_resumable,
+)
+
+
+def check_training_config(protocol: NewtonFields, config: SimulationConfig) -> None:
+    """Reject hyperparameters that the training configuration cannot support."""
+    if config.faults.unreliable:
+        _check_fault_tolerance(protocol, config)
+    if protocol.recovery_rounds:
+        check_trainer_resumable(config, "recovery_rounds above 0")
+    if protocol.stacked:
+        check_is_dsgd(config, "target: must not be 'dsgd_fixed_point'")
+
+
+def check_run_request_and_budget(
+    variant: NewtonVariant, run: TrainedRun, request: ForgetRequest
+) -> None:
+    """Reject an unsupported run or request, or a release over budget."""
+    protocol = variant.protocol
+    check_multiple_peers(run.topology, variant.method)
+    check_training_config(protocol, run.config)
+    if protocol.noise_mode == "secure":
+        reject_secure_after_seeded(run, request)
+    if protocol.calibration == "oracle_residual" and not variant.measures(run):
+        raise UnsupportedRequestError(
+            "calibration: must not be 'oracle_residual' where no bound is measured "
+            "(that needs a convex model with l2 > 0), got 'oracle_residual'; use "
+            "'analytic', which calibrates to residual_cap"
+        )
+    if protocol.convex_head and (run.data.extractor is None or not run.model.convex):
+        raise UnsupportedRequestError(
+            "convex_head: must be False unless a linear model was trained on "
+            "features of a frozen extractor, got True for data "
+            f"{run.data.name!r}; make them with data.features.frozen_features or "
+            "random_features"
+        )
+    multiples_after_broadcast(run.topology, request.requester, protocol.dissemination)
+    variant.check(run, request)
+    plan = variant.planned_releases(run)
+    check_privacy_budget(run, request, [plan.mechanism] * plan.count, protocol.scope)
+
+
+def _check_fault_tolerance(protocol: NewtonFields, config: SimulationConfig) -> None:
+    """Reject hyperparameters that require every peer to be available."""
+    own_mass = optional_method(config.trainer, "network") is not None
+    pushed = config.faults.weight_policy == "push_sum" and not own_mass
+    wrong: list[tuple[bool, str, object]] = [
+        (protocol.stacked, "target", "consensus"),
+        (
+            protocol.noise_placement != "broadcast_model",
+            "noise_placement",
+            "broadcast_model",
+        ),
+        (protocol.state_policy == "secret_state", "state_policy", "published_state"),
+        (protocol.align_to is not None, "align_to", None),
+        (protocol.views, "scope", "joint"),
+        (protocol.dissemination == "gossip_average", "dissemination", "tree"),
+        (pushed and protocol.recovery_rounds > 0, "recovery_rounds", 0),
+    ]
+    for is_wrong, name, works in wrong:
+        if is_wrong:
+            raise UnsupportedRequestError(
+                f"{name}: must be {works!r} in a network with faults, got "
+                f"{getattr(protocol, name)!r}; set {name}={works!r}, or use rr-du or "
+                "retrain"
+            )
+
+
+@contextmanager
+def redact_solver_errors(protocol: NewtonFields, run: TrainedRun) -> Iterator[None]:
+    """Keep numbers out of solver errors for a certifiable model.
+
+    The solver's progress depends on the forget set, as does a distance above the cap.
+    """
+    try:
+        yield
+    except NumericalError as error:
+        if not (run.model.convex and run.model.l2 > 0):
+            raise
+        raise ResidualExceedsCapError(
+            f"residual_cap: curvature={protocol.curvature!r} could not be solved for a "
+            f"correction that comes within {protocol.residual_cap:g} of the exact "
+            "target; nothing was sent. Train with a larger l2, or use damping or "
+            f"another curvature, for all requests in advance; {HINDSIGHT}",
+            evidence=str(error),
+        ) from None

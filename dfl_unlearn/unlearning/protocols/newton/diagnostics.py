@@ -1,0 +1,62 @@
+"""Traces, norms and notes that an outcome reports about a Newton correction."""
+
+import math
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.protocols.newton.certificate import Statement
+from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
+    Correction,
+    NewtonVariant,
+)
+
+_DROWNING = 0.5  # ratio of the noise norm to the norm of the released models
+
+
+def diagnostics(
+    variant: NewtonVariant,
+    peers: ProtocolContext,
+    correction: Correction,
+    statement: Statement,
+    released: Tensor,
+) -> dict[str, Any]:
+    """Return fields of the outcome; norms are root mean squares over the peers."""
+    n, size = released.shape
+    moved = (
+        correction.rows - correction.models
+        if correction.move is None
+        else correction.move.expand(n, -1)
+    )
+    noise = (
+        statement.plan.release.noise_std
+        * math.sqrt(size)
+        * variant.noise_multiple(correction)
+    )
+    info: dict[str, float | str] = {
+        "correction_norm": float(moved.norm()) / math.sqrt(n),
+        "noise_norm": float((released - correction.rows).norm()) / math.sqrt(n),
+        "model_norm": float(correction.rows.norm()) / math.sqrt(n),
+        "expected_noise_norm": noise,
+        "retained_rows": int(peers.retain.retained.sum()),
+        **statement.prior.numbers,
+        **({"note_steps": correction.note} if correction.note else {}),
+    }
+    if noise > _DROWNING * float(released.norm()) / math.sqrt(n):
+        remedy = (
+            "Use curvature='exact_cg' and the default residual_cap; the scope is "
+            "unchanged."
+            if variant.protocol.alone
+            else "Lower residual_cap or raise epsilon."
+        )
+        info["note_noise"] = (
+            "The noise of Newton/Fisher is more than half as large as the released "
+            f"model and may destroy its accuracy. {remedy}"
+        )
+    trace = {
+        "gradient_norm": np.array(correction.residuals),
+        "solver_residual": np.array(correction.solver_residuals),
+    }
+    return {"evidence": statement.evidence, "trace": trace, "info": info}
