@@ -34,7 +34,7 @@ from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
-from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu, walk_token
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
@@ -169,18 +169,14 @@ def _fit_lbfgs(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
 def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Walk the token of RR-DU from the initial parameters and broadcast its model."""
     run, request = peers.run, peers.request
-    walk, size = RrDu(hops=protocol.hops), run.model.size
+    walk = RrDu(hops=protocol.hops)
     initial = NearInitialVariant(walk, run).initial.expand(run.topology.n, -1)
     untrained = replace(run, state=replace(run.state, params=initial, slots={}))
     route = walk.route(untrained, request)
     claim = Claim.of(walk, untrained, request, route)
     noiseless = replace(claim, start=replace(claim.start, noise_std=0.0))
-    token = Token(walk, untrained, request, peers.rng, route, noiseless)
-    theta = token.walk()
-    route.send(peers.transport, 8 * size * token.rule.vectors, token.work)
-    peers.count(hops=len(route.holders), sample_gradients=token.gradients)
-    last = int(route.holders[route.last])
-    peers.adopt(peers.broadcast(last, theta.to(run.state.params), "final model"))
+    peers.run = untrained
+    walk_token(peers, Token(walk, peers, route, noiseless))
     method = "a random-walk token from the initial parameters"
     return method, run.conditions(request, steps=False)
 

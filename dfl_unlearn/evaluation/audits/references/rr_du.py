@@ -1,6 +1,6 @@
 """Audit of RR-DU; the reference is the same token walk from the exact minimizer."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -22,10 +22,10 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     minimizer_or_fixed_point,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.shared_assumptions import network_guarantee
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
-from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
-from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu, walk_token
+from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token, Watch
 
 _PATH_NUMBERS = 48  # number of values of a token's path that the distinguisher sees
 
@@ -50,8 +50,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
         self._base = setting.view(run.state.params, run.rng)
         route = protocol.route(self._base, setting.request)
         self._claim = Claim.of(protocol, self._base, setting.request, route)
-        statement = self._claim.certificate(self._base, setting.request)
-        self._guarantee = network_guarantee(self._base, setting.request, statement)
+        self._certificate = self._claim.certificate(self._base, setting.request)
         # The certificate's noise may cover several releases; audit the initial one.
         self.claim = replace(
             claim,
@@ -74,7 +73,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
     ) -> Tensor:
         """Return token paths from other starting points, without the forget set."""
-        found = []
+        paths = []
         walks = counted(trees, "comparison walks", "replicas")
         for rows, tree in zip(starts, walks, strict=True):
             view = self.setting.view(rows, tree, seen=False)
@@ -84,14 +83,13 @@ class TokenWalkExperiment(ReplicatedExperiment):
             if claim.per_visit_noise_std > 0:  # calibrated to the number of visits
                 claim = Claim.of(self.protocol, self._base, self.setting.request, route)
             claim = replace(claim, start=replace(claim.start, noise_std=noise_std))
-            token = _RetainOnlyToken(
-                self.protocol, view, self.setting.request, tree, route, claim
-            )
-            token.guarantee = self._guarantee  # the altered noise has none of its own
+            peers = ProtocolContext(self.protocol, view, self.setting.request, tree)
+            token = _RetainOnlyToken(self.protocol, peers, route, claim)
+            token.certificate = self._certificate  # the altered noise has none
             path = _TokenPathRecorder(self._hops)
-            token.walk(path)
-            found.append(path.points())
-        return torch.stack(found)
+            walk_token(peers, token, path)
+            paths.append(path.points())
+        return torch.stack(paths)
 
     def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return the noised starting point before projection onto the public ball."""
@@ -100,8 +98,10 @@ class TokenWalkExperiment(ReplicatedExperiment):
             request = self.setting.request
             route = self.protocol.route(view, request)
             claim = Claim.of(self.protocol, view, request, route)
-            token = Token(self.protocol, view, request, tree, route, claim)
-            return token.noised_start().expand(len(params), -1)
+            peers = ProtocolContext(self.protocol, view, request, tree)
+            token = _TokenAtRelease(self.protocol, peers, route, claim)
+            walk_token(peers, token)
+            return token.theta.expand(len(params), -1)
         bare = replace(self.protocol, public_radius=None)
         if (
             not self._claim.per_visit_noise_std > 0
@@ -152,3 +152,13 @@ class _RetainOnlyToken(Token):
 
     def _mean_clipped_forget_gradient(self, theta: Tensor) -> Tensor:
         return torch.zeros_like(theta)
+
+
+class _TokenAtRelease(Token):
+    """A token that keeps its initial release and does not travel."""
+
+    def start_from(self, released: Tensor) -> None:
+        self.theta = released
+
+    def travel(self, watch: Watch | None) -> Iterator[tuple[int, int]]:
+        return iter(())

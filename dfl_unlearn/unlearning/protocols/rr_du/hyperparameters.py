@@ -18,8 +18,84 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_route import NaturalVisit
 
 @dataclass(frozen=True, kw_only=True)
 class RrDuFields(UnlearningProtocol):
-    """Hyperparameters shared by all variants; documented in ``RrDu``."""
+    """The hyperparameters of RR-DU.
 
+    The usual ones come first, then those of the paper from ``restart_probability`` on,
+    and from ``scope`` on those for ablations.
+
+    Attributes:
+        epsilon: Privacy loss of everything after the request.
+        delta: Failure probability of the guarantee.
+        hops: Hops of the token; None is max(500, 60 N), and more after long training.
+        public_radius: Radius of the public ball onto which the initial model is
+            projected, centred at the origin unless ``relearning`` moves it; None
+            disables it.
+        relearning: Applies if the initial model is projected onto the ball. ``fitted``:
+            the ball is centred at training's initial parameters, and more noise shrinks
+            the token's start towards them. If ``learning_rate`` and ``optimizer`` are
+            at their defaults, steps and batches are also fitted to the run. ``plain``:
+            the token starts at the noised model, and all hyperparameters are used as
+            given.
+        learning_rate: Step size; for the default, see ``relearning``.
+        optimizer: ``sgd``, or ``adam`` whose state travels with the token.
+        local_batches: Number of mini-batches averaged per visit.
+        noise_mode: ``simulated``: drawn from the seed, reproducible, not for
+            deployment. ``secure``: drawn from the operating system, exactly on a grid,
+            not reproducible, and calibrated by Rényi DP, which adds about 10% more
+            noise, and more for large models (see ``NewtonFisher``).
+        disclose_m: Whether the certificate states the size of the forget set.
+        restart_probability: Probability of a restart at each hop; None is 1/N.
+        alignment: Step at the requester: ``exact`` descends on its retain set,
+            ``corrected`` does the same by subtraction (retraining with ``fixed``
+            normalization), and ``lightweight`` ascends on the forget set, with noise.
+        clip_norm: Bound on every forgotten sample's gradient (``lightweight``) and on
+            other steps' gradients; may be None only if the forget set is not read.
+        radius: Radius of a trust region around the start, applied after steps at the
+            requester; None disables it.
+        calibration: ``derived``, or ``lamri_view`` for the published noise, which adds
+            none to the initial model and is heuristic.
+        noise_enters: Where a visit's noise is added. ``gradient``: before the optimizer
+            sees it. ``step``: to the model after the optimizer step, times
+            ``learning_rate``. That is always heuristic, and the ledger records visits
+            that read the forget set as releases without noise, at infinite epsilon.
+        noise_constant: The factor kappa of the ``lamri_view`` noise, which the source
+            leaves open; see ``accounting.bounds.network_dp.lamri_noise_std``.
+        scope: ``view_joint``: an observer of all messages to all non-owner peers. For
+            an observer of only the final model, see
+            ``accounting.bounds.network_dp.final_model_rdp``.
+        certify: ``retrain`` compares with a network that never had the data.
+            ``transcript`` bounds only what the walk itself reveals and is not an
+            unlearning guarantee.
+        residual_cap: Public bound, which must be verified, on the distance of the
+            common model to the exact retain-set minimizer; for strongly convex models
+            trained close to it. With None, the model is also projected onto the ball of
+            ``public_radius`` before the noise, and the diameter is a bound for any
+            model. Without that radius, the worst case of public constants is used.
+        delta0: ``proven`` verifies ``residual_cap``. ``assumed`` does not, which makes
+            the certificate conditional for convex models and heuristic for neural
+            networks.
+        release_noise_std: Noise on the initial model; None calibrates it.
+        visit_noise_std: Noise of each visit; None calibrates it, to 0 if visits do not
+            read the forget set.
+        segment_subsampling: Probability with which a ``lightweight`` visit secretly
+            reads the forget set; it adds its noise either way. None always reads it.
+        max_visits: Maximum number of visits, after which the walk ends before the next
+            one; None is unlimited.
+        walk: ``uniform`` or ``mh`` (Metropolis-Hastings, uniform in the long run);
+            ``auto`` is ``uniform`` on complete graphs and ``mh`` otherwise.
+        lazy: Probability of staying at the current peer instead of moving.
+        natural_visit: Treatment of the requester in moves other than restarts:
+            ``exclude`` it, ``relay`` without a step, or ``noisy``, a regular visit. If
+            it is some peer's only neighbour it relays, unless ``relearning`` is
+            ``plain``.
+        visit_correction: ``importance`` weights steps to offset uneven visit
+            frequencies; ``auto`` does so unless the graph is complete.
+        max_visit_weight: Maximum importance weight.
+        dissemination: How the result is sent: ``tree``, ``flood``, ``push`` or
+            ``gossip_average``; see ``engine.messages.transport``.
+    """
+
+    # Stored descriptions of the settings list the fields in this order.
     epsilon: float = 1.0
     delta: float = 1e-5
     scope: Literal["view_joint"] = "view_joint"

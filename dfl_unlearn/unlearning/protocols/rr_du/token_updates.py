@@ -1,6 +1,6 @@
 """The token of RR-DU: the travelling model and the steps that its holders take."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from copy import deepcopy
 from dataclasses import replace
 from functools import cached_property
@@ -12,29 +12,24 @@ from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.progress import counted
-from dfl_unlearn.accounting.certified_release import Guarantee, release
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     clip_rows,
     project_ball_,
 )
-from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.loop_fallback import per_sample_gradients
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    network_guarantee,
-)
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
     requester_visit_direction,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
-from dfl_unlearn.unlearning.protocols.rr_du.step_rules import StepRule
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 
@@ -42,21 +37,22 @@ Watch = Callable[[int, Tensor], None]
 
 
 class Token:
-    """The travelling float64 model and the steps that its holders take."""
+    """The travelling model and the steps that its holders take.
+
+    Attributes:
+        theta: The model, ``(P,)`` float64; steps replace it.
+        start: The model with which ``travel`` began.
+        messages: The messages of each hop, once it has ended.
+    """
 
     def __init__(
-        self,
-        protocol: RrDuFields,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        route: Route,
-        claim: Claim,
+        self, protocol: RrDuFields, peers: ProtocolContext, route: Route, claim: Claim
     ) -> None:
-        """Prepare the token at its start."""
-        self._protocol, self._run, self._request = protocol, run, request
-        self._rng, self._route, self._claim = rng, route, claim
-        self._data = run.data.without(request)
+        """Prepare the token at the mean of the peers' models."""
+        run, request, rng = peers.run, peers.request, peers.rng
+        self.protocol, self.route, self.claim = protocol, route, claim
+        self._peers, self._run, self._request, self._rng = peers, run, request, rng
+        self._data, self.theta = peers.retain, run.state.mean()
         self._pace = pace = WalkSchedule.of(protocol, run, request)
         self.rule = pace.rule(protocol, run)
         as_trained = pace.origin is not None and not run.model.convex
@@ -71,68 +67,50 @@ class Token:
         )
         self._scale = claim.scale
         self._edge: list[bool] = []
-        self.gradients = 0
-        self.work = np.zeros(len(route.holders))
-        self.start_norm = 0.0
+        self._gradients = self._visits = 0
 
-    def walk(self, watch: Watch | None = None) -> Tensor:
-        """Return the model at the end of the route.
+    def start_from(self, released: Tensor) -> None:
+        """Take the model from the initial release; running statistics start afresh."""
+        self.theta = self.claim.variant.start(released, self.claim.initial_noise_std)
+        if (model := self._run.untrained_model).statistics:
+            first = model.num_parameters
+            self.theta[first:] = model.init(self._rng)[first:]
 
+    def travel(self, watch: Watch | None) -> Iterator[tuple[int, int]]:
+        """Yield each hop with a step and its holder; count the work and the messages.
+
+        Under faults, a hop may resume from the copy that an earlier holder saved.
         ``watch`` is called with each hop and the model after it; hop 0 is the start.
         """
-        protocol, route = self._protocol, self._route
-        theta = self._run.state.mean()
-        if self._claim.initial_noise_std > 0:
-            released = self.noised_start()
-            theta = self._claim.variant.start(released, self._claim.initial_noise_std)
-            if (model := self._run.untrained_model).statistics:  # they start afresh
-                first = model.num_parameters
-                theta[first:] = model.init(self._rng)[first:]
-        self.start_norm = float(theta.norm())
-        centre = theta.clone()
-        visit = 0
-        if watch is not None:
-            watch(0, theta)
-        kept = frozenset() if route.faulty is None else route.faulty.kept
-        copies = {0: self._backup_copy(theta)}
+        route, work = self.route, np.zeros(len(self.route.holders))
+        self.start, watch = self.theta.clone(), watch or (lambda hop, theta: None)
+        watch(0, self.theta)
+        saved = frozenset() if route.faulty is None else route.faulty.kept
+        copies = {0: deepcopy((self.theta, self.rule))}
         holders = counted(route.holders.tolist(), "random walk", "hops")
         for hop, holder in enumerate(holders):
-            taken = self.gradients
             if hop and route.parent(hop) != hop - 1:
-                theta = self._restore_copy(copies[route.parent(hop)])
-            if hop == 0 or not route.acts[hop]:
-                pass
-            elif holder == route.source:
-                visit += 1
-                theta = self._noised_requester_step(theta, hop, visit)
-                if protocol.radius is not None:
-                    before = float((theta - centre).norm())
-                    project_ball_(theta, protocol.radius, centre)
-                    self._edge.append(before >= protocol.radius)
-            else:
-                theta = self._apply_step(
-                    theta, self._holder_gradient(theta, holder, hop), hop
-                )
-            self.work[hop] = self.gradients - taken
-            if watch is not None and hop and route.acts[hop]:
-                watch(hop, theta)
-            if hop in kept:
-                copies[hop] = self._backup_copy(theta)
-        return theta if route.faulty is None else copies[route.last][0]
+                self.theta, self.rule = deepcopy(copies[route.parent(hop)])
+            if hop and route.acts[hop]:
+                yield hop, holder
+                work[hop], self._gradients = self._gradients, 0
+                watch(hop, self.theta)
+            if hop in saved:
+                copies[hop] = deepcopy((self.theta, self.rule))
+        if route.faulty is not None:
+            self.theta = copies[route.last][0]
+        peers, nbytes = self._peers, self.theta.nbytes * self.rule.vectors
+        peers.transport.mark("charged")
+        self.messages = route.send(peers.transport, nbytes, work)
+        peers.count(hops=len(work), sample_gradients=int(work.sum()))
 
-    def noised_start(self) -> Tensor:
-        """Return the clipped and noised common model, and record the release."""
-        theta = self._claim.variant.project_model(self._run.state.mean())
-        return self._release_with_noise(theta, self._claim.start, visit=0)
-
-    def _backup_copy(self, theta: Tensor) -> tuple[Tensor, StepRule]:
-        """Return the copy that a holder saves before forwarding the token."""
-        return theta.clone(), deepcopy(self.rule)
-
-    def _restore_copy(self, copy: tuple[Tensor, StepRule]) -> Tensor:
-        """Resume from a holder's copy and return its model."""
-        theta, self.rule = copy[0], deepcopy(copy[1])
-        return theta.clone()
+    def visit_requester(self, hop: int) -> None:
+        """Take the step of ``alignment`` with its noise, within the trust region."""
+        self._visits += 1
+        self._noised_requester_step(hop)
+        if (radius := self.protocol.radius) is not None:
+            self._edge.append(float((self.theta - self.start).norm()) >= radius)
+            project_ball_(self.theta, radius, self.start)
 
     def notes(self) -> tuple[str, ...]:
         """Return diagnostic notes on this walk."""
@@ -145,41 +123,42 @@ class Token:
             )
         return ()
 
-    def _holder_gradient(self, theta: Tensor, holder: int, hop: int) -> Tensor:
+    def holder_gradient(self, holder: int, hop: int) -> Tensor:
         """Return the weighted gradient of another holder's objective."""
         if self._data.retained[holder] == 0:
-            return torch.zeros_like(theta)
-        gradient = (
-            self._retain_gradient(theta, holder, hop) + self._run.model.l2 * theta
-        )
+            return torch.zeros_like(self.theta)
+        gradient = self._retain_gradient(self.theta, holder, hop)
+        gradient = gradient + self._run.model.l2 * self.theta
+        # N p_v makes the mean over peers the global objective, and the route's weight
+        # offsets how often this peer is visited.
         gradient = self._clip(gradient * float(self._scale[holder]))
-        return gradient * float(self._route.weights[holder])
+        return gradient * float(self.route.weights[holder])
 
-    def _noised_requester_step(self, theta: Tensor, hop: int, visit: int) -> Tensor:
-        """Return the model after a noised step at the requester."""
-        claim, direction = self._claim, self._requester_direction(theta, hop)
-        if self._protocol.noise_enters == "gradient":
-            if claim.per_visit_noise_std > 0:
-                direction = self._release_with_noise(
-                    direction, claim.visit, visit=visit
-                )
-            return self._apply_step(theta, direction, hop)
-        if claim.noiseless_visit_release is not None:
-            self._release_with_noise(
-                direction, claim.noiseless_visit_release, visit=visit
+    def _noised_requester_step(self, hop: int) -> None:
+        claim, direction = self.claim, self._requester_direction(self.theta, hop)
+
+        def release(value: Tensor, part: GaussianRelease) -> Tensor:
+            return self._peers.release(
+                value, self.certificate, part=part, round=self._visits
             )
-        theta = self._apply_step(theta, direction, hop)
-        if claim.per_visit_noise_std == 0:
-            return theta
-        # The ledger accounts for the direction in full above; later noise is
-        # post-processing.
-        after = replace(claim.visit, sensitivity=0.0)
-        noise = self._release_with_noise(torch.zeros_like(theta), after, visit=visit)
-        return theta - self._protocol.learning_rate * noise
+
+        if self.protocol.noise_enters == "gradient":
+            if claim.per_visit_noise_std > 0:
+                direction = release(direction, claim.visit)
+            self.descend(direction, hop)
+            return
+        if claim.noiseless_visit_release is not None:
+            release(direction, claim.noiseless_visit_release)
+        self.descend(direction, hop)
+        if claim.per_visit_noise_std > 0:
+            # The ledger has the direction in full, so later noise is post-processing.
+            after = replace(claim.visit, sensitivity=0.0)
+            noise = release(torch.zeros_like(self.theta), after)
+            self.theta = self.theta - self.protocol.learning_rate * noise
 
     def _requester_direction(self, theta: Tensor, hop: int) -> Tensor:
         """Return the direction of a visit before its noise, to be subtracted."""
-        protocol, source = self._protocol, self._route.source
+        protocol, source = self.protocol, self.route.source
         stored = int(self._run.data.retained[source])
         zero = torch.zeros_like(theta)
         retained = forgotten = zero
@@ -199,16 +178,16 @@ class Token:
         direction = direction * float(self._scale[source])
         if protocol.alignment != "lightweight":
             direction = self._clip(direction)
-        return direction * float(self._route.weights[source])
+        return direction * float(self.route.weights[source])
 
     def _visit_reads_forget_set(self, hop: int) -> bool:
         """Sample whether a subsampled visit reads the forget set."""
-        rate = self._protocol.segment_subsampling
+        rate = self.protocol.segment_subsampling
         if rate is None:
             return True
         coin = self._rng.numpy(
             "method",
-            who=self._route.source,
+            who=self.route.source,
             request=self._request.request_id,
             round=hop,
             draw=1,
@@ -218,9 +197,9 @@ class Token:
     def _mean_clipped_forget_gradient(self, theta: Tensor) -> Tensor:
         """Return the mean clipped gradient of the forget set."""
         rows = torch.from_numpy(np.flatnonzero(self._request.mask(self._run.data)))
-        store, clip_norm = self._run.data.store, self._protocol.clip_norm
+        store, clip_norm = self._run.data.store, self.protocol.clip_norm
         assert clip_norm is not None
-        self.gradients += len(rows)
+        self._gradients += len(rows)
         total = clipped_gradient_sum(
             self._run.model, store.inputs[rows], store.labels[rows], theta, clip_norm
         )
@@ -228,34 +207,26 @@ class Token:
 
     def _retain_gradient(self, theta: Tensor, peer: int, hop: int) -> Tensor:
         """Return a peer's retained gradient on its mini-batches, without l2."""
-        kept = int(self._data.retained[peer])
-        self.gradients += min(kept, self._pace.rows or kept)
+        retained = int(self._data.retained[peer])
+        self._gradients += min(retained, self._pace.rows or retained)
         return self._local.mean_data_gradient(theta, peer, hop)
 
     def _clip(self, gradient: Tensor) -> Tensor:
-        clip_norm = self._protocol.clip_norm
+        clip_norm = self.protocol.clip_norm
         if clip_norm is None:
             return gradient
         return gradient * min(1.0, clip_norm / max(float(gradient.norm()), 1e-300))
 
-    def _apply_step(self, theta: Tensor, direction: Tensor, hop: int) -> Tensor:
-        """Return the model after a step against a direction."""
-        factor = self._pace.factor(hop / len(self._route.holders))
+    def descend(self, direction: Tensor, hop: int) -> None:
+        """Take a step of the rule against a direction."""
+        factor = self._pace.factor(hop / len(self.route.holders))
         direction[self._run.model.num_parameters :] = 0  # the running statistics
-        return theta - factor * self.rule.step(theta, direction)
+        self.theta = self.theta - factor * self.rule.step(self.theta, direction)
 
     @cached_property
-    def guarantee(self) -> Guarantee:
+    def certificate(self) -> Certificate:
         """What the walk's releases guarantee together."""
-        run, request = self._run, self._request
-        return network_guarantee(run, request, self._claim.certificate(run, request))
-
-    def _release_with_noise(
-        self, value: Tensor, part: GaussianRelease, *, visit: int
-    ) -> Tensor:
-        """Record the release in the ledger and add noise."""
-        ledger, rng = self._run.ledger, self._rng
-        return release(value, self.guarantee, ledger, rng, part=part, round=visit).value
+        return self.claim.certificate(self._run, self._request)
 
 
 class LocalGradients:
@@ -289,14 +260,14 @@ class LocalGradients:
             labels=data.store.labels,
             weights=data.keep.astype(np.float64),
         )
-        self._kept: dict[int, NDArray[np.int64]] = {}
+        self._retained: dict[int, NDArray[np.int64]] = {}
 
     def mean_data_gradient(self, theta: Tensor, peer: int, hop: int) -> Tensor:
         """Return a visit's mean gradient without l2; 0 for an empty retain set."""
-        if peer not in self._kept:
+        if peer not in self._retained:
             own = self._data.rows(peer)
-            self._kept[peer] = own.start + np.flatnonzero(self._data.keep[own])
-        rows = self._kept[peer]
+            self._retained[peer] = own.start + np.flatnonzero(self._data.keep[own])
+        rows = self._retained[peer]
         if len(rows) == 0:
             return torch.zeros_like(theta)
         if self._rows is not None and self._rows < len(rows):
