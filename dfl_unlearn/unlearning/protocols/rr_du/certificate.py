@@ -99,7 +99,6 @@ class Claim:
         visits: Number of later visits, K - 1.
         coordinates: Dimension of each release, P.
         scale: Factor N p_v on each peer's objective, shape ``(N,)``.
-        gradients: Per-sample gradients used for the bounds.
         last: The peer that holds the token at the end.
         variant: The variant that bounds the initial distance.
     """
@@ -112,7 +111,6 @@ class Claim:
     visits: int
     coordinates: int
     scale: NDArray[np.float64]
-    gradients: int
     last: int
     variant: RrDuVariant
 
@@ -177,7 +175,6 @@ class Claim:
             visits=visits,
             coordinates=size,
             scale=scale,
-            gradients=int(run.data.retained[list(request.peers)].sum()),
             last=int(route.holders[route.last]),
             variant=variant,
         )

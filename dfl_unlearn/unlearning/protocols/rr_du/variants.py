@@ -194,12 +194,15 @@ class VerifiedBoundVariant(RrDuVariant):
 
     needs_record = True
 
+    def measures(self, run: TrainedRun) -> bool:
+        """Return whether the owners take a gradient on all their samples for it."""
+        return run.model.convex and run.model.l2 > 0
+
     def cap(
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[float, list[Assumption]]:
         """Return ``residual_cap``, or the worst case of public constants."""
         model = run.model
-        provable = model.convex and model.l2 > 0
         removal = GradientRemoval.of(run.data, request, run.config.peer_weighting)
         constants: list[Assumption] = []
         cap = self.protocol.residual_cap
@@ -217,7 +220,7 @@ class VerifiedBoundVariant(RrDuVariant):
                 note="public; the initial noise is calibrated to this bound only",
             ),
         ]
-        if not provable:
+        if not self.measures(run):
             return cap, [
                 *constants,
                 Assumption(
@@ -377,15 +380,15 @@ def _gradient_bound(
     bias = any(name.endswith("bias") for name in run.model.segments)
     gone = ~run.data.without(request).keep if run.keyed else None
     radius, public = run.data.input_radius(bias=bias, gone=gone)
-    found = dict(run.model.constants(radius)).get("gradient_bound")
-    if found is None or run.model.l2 == 0:
+    bound_of_model = dict(run.model.constants(radius)).get("gradient_bound")
+    if bound_of_model is None or run.model.l2 == 0:
         raise InvalidHyperparameterError(
             "residual_cap: must be given for a model without a proven bound on its "
             f"gradients and l2 > 0 (loss {run.model.loss_name}, l2 {run.model.l2:g}), "
             "got None; state how far the common model may be from the minimizer"
         )
     if run.model.jacobian_bound is not None:  # L does not depend on the inputs
-        return float(found.value), [found]
+        return float(bound_of_model.value), [bound_of_model]
     radius_source = Assumption(
         name="input radius (B)",
         value=radius,
@@ -395,4 +398,4 @@ def _gradient_bound(
         else "largest norm in the retain set, treated as public; set feature_bound "
         "for the data, or residual_cap",
     )
-    return float(found.value), [radius_source, found]
+    return float(bound_of_model.value), [radius_source, bound_of_model]

@@ -20,6 +20,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_route import (
     sample_token_route,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
+from dfl_unlearn.unlearning.protocols.rr_du.variants import VerifiedBoundVariant
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     next_round_with_requester,
@@ -112,7 +113,8 @@ def prepare_token(protocol: RrDuFields, peers: ProtocolContext) -> Token:
     wait_for_requester(run, request, peers.transport)
     peers.run = restrict_to_final_members(run)
     claim = Claim.of(protocol, peers.run, request, route)
-    peers.compute({request.requester: claim.gradients})
+    if isinstance(claim.variant, VerifiedBoundVariant) and claim.variant.measures(run):
+        peers.compute({i: int(peers.run.data.retained[i]) for i in request.peers})
     peers.transport.mark("computed")
     return Token(protocol, peers, route, claim)
 
