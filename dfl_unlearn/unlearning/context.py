@@ -31,7 +31,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.output_perturbation import (
+from dfl_unlearn.unlearning.certificates.gaussian_release import (
     certify_output_perturbation,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import network_guarantee

@@ -32,7 +32,7 @@ import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
+from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
@@ -60,13 +60,13 @@ from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     check_is_dsgd,
     fixed_point_violations,
 )
+from dfl_unlearn.unlearning.certificates.gaussian_release import certify_gaussian
 from dfl_unlearn.unlearning.certificates.rounding_margin import (
     ROUNDING_SHARE,
     rounding_assumption,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
-    pre_request_exposure,
     stacked_convexity_assumption,
     strong_convexity_assumptions,
 )
@@ -377,7 +377,6 @@ def _certificate(
     assumptions: list[Assumption],
 ) -> Certificate:
     """Return what the release of all models guarantees."""
-    noise = _calibrate_joint_release(protocol)
     assert protocol.epsilon is not None
     notes = [
         "the reference is the exact fixed point of D-SGD on the retain set plus the "
@@ -388,21 +387,16 @@ def _certificate(
         "final models",
     ]
     epsilon, delta = total_privacy_loss(protocol.epsilon, protocol.delta, assumptions)
-    return certify(
+    return certify_gaussian(
+        run,
+        request,
+        _calibrate_joint_release(protocol),
         method="fine-tune",
-        request_id=request.request_id,
         group_size=request.size(run.data) if protocol.disclose_m else None,
-        scope="joint",
         epsilon=epsilon,
         delta=delta,
-        sensitivity=noise.sensitivity,
-        bound="capped",
-        noise_std=noise.noise_std,
-        accountant="exact_gaussian",
         assumptions=assumptions,
-        observers=("public",),
         exposure=(
-            *pre_request_exposure(run, request),
             f"the models that neighbours exchange in the {protocol.rounds} rounds "
             "after the request, and the sum of squared residuals, are not noised: "
             "scope joint covers only the final models",

@@ -24,7 +24,7 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
@@ -43,10 +43,8 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    check_privacy_budget,
-    pre_request_exposure,
-)
+from dfl_unlearn.unlearning.certificates.gaussian_release import certify_gaussian
+from dfl_unlearn.unlearning.certificates.shared_assumptions import check_privacy_budget
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
@@ -287,17 +285,15 @@ def _certificate(
     units = "parameter units" if plain else "units of each layer's initial deviation"
     who = "every peer" if source is None else f"peer {source}"
     other = {"fresh": "the ball's centre", "retrained": "clipped retrained models"}
-    return certify(
+    return certify_gaussian(
+        run,
+        request,
+        ball.release,
         method="noisy-fine-tune",
-        request_id=request.request_id,
         group_size=request.size(run.data) if protocol.disclose_m else None,
         scope="view_joint",
         epsilon=protocol.epsilon,
         delta=protocol.delta,
-        sensitivity=ball.release.sensitivity,
-        bound="capped",
-        noise_std=ball.release.noise_std,
-        accountant="exact_gaussian",
         assumptions=[
             Assumption(
                 name="radius of the start (r)",
@@ -320,16 +316,11 @@ def _certificate(
             ),
             *run.conditions(request, steps=False),
         ],
-        observers=("public",),
-        exposure=(
-            *pre_request_exposure(run, request),
-            f"{who} knows its model before noise and is not covered",
-        ),
+        exposure=(f"{who} knows its model before noise and is not covered",),
         notes=(
             "the reference is the same training on the retain set, starting from "
             f"{other[protocol.reference]} plus the same noise",
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in the batches stay empty) are treated as public",
         ),
-        adaptive=request.adaptive,
     )

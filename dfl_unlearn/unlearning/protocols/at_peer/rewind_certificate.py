@@ -32,8 +32,9 @@ from dfl_unlearn.accounting.bounds.rewind_sensitivity import (
     Regime,
     trajectory_sensitivity,
 )
-from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
+from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
@@ -43,7 +44,7 @@ from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.local_history import known_objective_constants
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
-from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
+from dfl_unlearn.unlearning.certificates.gaussian_release import certify_gaussian
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
     LossConstants,
     nonconvex_by_type,
@@ -343,21 +344,17 @@ def noised_rewind_certificate(
     else:
         epsilon = gaussian_epsilon(bound.sensitivity / noise_std, method.delta)
     assumptions += bound.rounding.noise_floor_assumptions(noise_std)
-    return certify(
+    return certify_gaussian(
+        run,
+        request,
+        GaussianRelease(sensitivity=bound.sensitivity, noise_std=noise_std),
         method="at-peer",
-        request_id=request.request_id,
         group_size=request.size(run.data),
-        scope="joint",
         epsilon=epsilon,
         delta=method.delta,
-        sensitivity=bound.sensitivity,
         bound="trajectory",
-        noise_std=noise_std,
-        accountant="exact_gaussian",
         assumptions=assumptions,
-        observers=("public",),
         exposure=(
-            *pre_request_exposure(run, request),
             f"the models that neighbours exchange in the {rewind} replayed rounds are "
             "not noised: scope joint covers only the final models",
             "the checkpoint that training resumed from depends on the forget set and "
@@ -368,5 +365,4 @@ def noised_rewind_certificate(
             "the reference is a network trained without the forget set, plus the "
             "same noise; the number of forgotten samples is treated as public",
         ),
-        adaptive=request.adaptive,
     )

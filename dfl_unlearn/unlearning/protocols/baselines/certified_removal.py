@@ -24,7 +24,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
@@ -37,7 +37,6 @@ from dfl_unlearn.errors import (
     InvalidPrivacyParameterError,
     NumericalError,
     UnsupportedModelError,
-    UnsupportedRequestError,
 )
 from dfl_unlearn.models.curvature.newton import NewtonPath, newton_minimize
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
@@ -47,17 +46,20 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     TOLERANCE,
     relative_distance,
 )
+from dfl_unlearn.unlearning.certificates.gaussian_release import certify_gaussian
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
     owner_ledger_names,
-    pre_request_exposure,
     release_recipients,
     strong_convexity_assumptions,
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
+from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
+    check_one_model,
+)
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _NAME = "certified-removal"
@@ -115,11 +117,7 @@ class CertifiedRemoval(HiddenGradient, SupportAttributes):
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Require a unique minimum and enough privacy budget for the release."""
         self.check_model(run.model, run.data.num_classes)
-        if not run.averages_by_weights:
-            raise UnsupportedRequestError(
-                f"run: must average entire models for {_NAME}, got local layers or a "
-                "model with custom averaging; use retrain"
-            )
+        check_one_model(run, _NAME)
         mechanism = self._release(run).mechanism(run.model.size)
         check_privacy_budget(run, request, [mechanism], "joint")
 
@@ -182,28 +180,19 @@ class CertifiedRemoval(HiddenGradient, SupportAttributes):
     def _certificate(
         self, run: TrainedRun, request: ForgetRequest, assumptions: list[Assumption]
     ) -> Certificate:
-        noise = self._release(run)
         sums = (
             "the Newton iterates and the all-reduced sums at them are not protected: "
             "scope joint covers only the final models"
         )
-        return certify(
+        return certify_gaussian(
+            run,
+            request,
+            self._release(run),
             method=_NAME,
-            request_id=request.request_id,
-            group_size=None,
-            scope="joint",
             epsilon=self.epsilon,
             delta=self.delta,
-            sensitivity=noise.sensitivity,
-            bound="capped",
-            noise_std=noise.noise_std,
-            accountant="exact_gaussian",
             assumptions=assumptions,
-            observers=("public",),
-            exposure=(
-                *pre_request_exposure(run, request),
-                *([sums] if run.data.n > 1 else []),
-            ),
+            exposure=[sums] if run.data.n > 1 else [],
             notes=(
                 "the reference is the exact minimizer on the retain set under noise "
                 "of the same scale, not a finite retraining run",
@@ -211,7 +200,6 @@ class CertifiedRemoval(HiddenGradient, SupportAttributes):
                 "the number of samples at each peer and the indices of the forgotten "
                 "ones are treated as public",
             ),
-            adaptive=request.adaptive,
         )
 
 
