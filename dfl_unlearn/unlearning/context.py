@@ -11,12 +11,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
-from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.accounting.certified_release import release
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.certified_release import Guarantee, release
+from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import (
     Dissemination,
@@ -31,18 +33,19 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.gaussian_release import (
-    certify_output_perturbation,
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    certify_gaussian,
+    owner_ledger_names,
+    release_recipients,
 )
-from dfl_unlearn.unlearning.certificates.shared_assumptions import network_guarantee
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.declared_reads import WatchedRun, without_older_state
 from dfl_unlearn.unlearning.local_peer import LocalPeer, Part
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_round_counts,
     check_trainer_resumable,
     continue_training_and_log,
-    final_ledger_status,
     restore_unreached_models,
     run_recovery_rounds,
 )
@@ -233,7 +236,7 @@ class ProtocolContext:
     def gossip(self, rounds: int = 1) -> None:
         """Average the models with the mixing matrix, without training."""
         self._require("gossip", local_layers=False, schedule=False, column=False)
-        validate.integer(rounds=rounds, at_least=0, at_most=MAX_ROUNDS)
+        check_round_counts(rounds=rounds)
         run, retain = self._run, self._retain
         with recovery_by_round(run, retain, self.state) as record:
             for _ in range(rounds):
@@ -318,15 +321,28 @@ class ProtocolContext:
             reference: What the value would be without the forget set, in words.
             proof: Why the bound holds. Without it, the certificate is conditional.
         """
-        return certify_output_perturbation(
-            self._run,
-            self.request,
-            label_of(self._protocol),
+        run, request, method = self._run, self.request, label_of(self._protocol)
+        validate.number(sensitivity=sensitivity, above=0)
+        validate.of_type(str, reference=reference, proof=proof)
+        bound = Assumption(
+            name="sensitivity",
+            value=sensitivity,
+            source="proven" if proof else "assumed",
+            note=f"stated by {method}: {proof or 'no proof is given'}",
+        )
+        noise_std = gaussian_noise_std(epsilon, delta, sensitivity)
+        return certify_gaussian(
+            run,
+            request,
+            GaussianRelease(sensitivity=sensitivity, noise_std=noise_std),
+            method=method,
             epsilon=epsilon,
             delta=delta,
-            sensitivity=sensitivity,
-            reference=reference,
-            proof=proof,
+            assumptions=(bound, *run.conditions(request)),
+            exposure=("messages before the release are not covered",),
+            notes=(
+                f"the reference is {reference}, with the same noise and later steps",
+            ),
         )
 
     def release(
@@ -356,11 +372,16 @@ class ProtocolContext:
                 "release: must be called once for a certificate, got a second value; "
                 "stack the values, and bound their joint sensitivity"
             )
-        guarantee = network_guarantee(self._run, self.request, certificate)
-        ledger, rng = self._run.ledger, self.rng
-        noised = release(value, guarantee, ledger, rng, part=part, round=round).value
+        run, request = self._run, self.request
+        guarantee = Guarantee(
+            statement=certificate,
+            owners=owner_ledger_names(request),
+            recipients=release_recipients(run, request),
+            pending=self._faulty,
+        )
+        noised = release(value, guarantee, run.ledger, self.rng, part=part, round=round)
         self._certificate, self._awaits_models = certificate, True
-        return noised
+        return noised.value
 
     def compute(self, gradients: Work, *, hvps: Work = 0) -> None:
         """Count per-sample gradients and Hessian-vector products outside ``local``.
@@ -407,20 +428,26 @@ class ProtocolContext:
                 "models: must be replaced after a release, got those from before it, "
                 "which have no noise; pass the noised ones to adopt() or recover()"
             )
-        ledger, progress = self._run.ledger, progress_under_faults(self.transport)
+        ledger, transport = self._run.ledger, self.transport
+        fields.setdefault("certificate", self._certificate)
+        fields.setdefault("progress", progress_under_faults(transport))
         if self._certificate is not None:
-            status = final_ledger_status(self.transport, self._certificate.status)
+            status = self._certificate.status
+            lacking = (
+                isinstance(transport, FaultyTransport) and not transport.current.all()
+            )
+            status = "pending" if lacking and status in CLAIMED else status
             ledger.commit(self.request.request_id, status=status)
         return Outcome(
             run=self._given,
             request=self.request,
             protocol=self._protocol,
-            state=restore_unreached_models(self._before, self.state, self.transport),
+            state=restore_unreached_models(self._before, self.state, transport),
             cost=self._cost,
             ledger=ledger,
-            messages=self.transport.log,
+            messages=transport.log,
             preparation=None if preparation is None else Cost(**preparation),
-            **{"certificate": self._certificate, "progress": progress, **fields},
+            **fields,
         )
 
     def _read(self, source: Source) -> None:
@@ -434,7 +461,7 @@ class ProtocolContext:
         self._sources.add(source)
 
     def _check_rounds(self, rounds: int) -> None:
-        validate.integer(rounds=rounds, at_least=0, at_most=MAX_ROUNDS)
+        check_round_counts(rounds=rounds)
         if rounds:
             check_trainer_resumable(self._run.config, "rounds above 0")
             self._read("rounds")

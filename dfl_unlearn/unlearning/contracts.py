@@ -463,9 +463,11 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
                 f"{cost.gradient_evaluations:,} gradients, {cost.messages:,} messages, "
                 f"{cost.payload_bytes:,} bytes, {cost.wall_seconds:.2f} s"
             )
-    said = [str(text) for key, text in outcome.info.items() if key.startswith("note")]
-    if said or outcome.notes:
-        facts["notes"] = " ".join([*said, "; ".join(outcome.notes)]).strip()
+    remarks = [
+        str(text) for key, text in outcome.info.items() if key.startswith("note")
+    ]
+    if remarks or outcome.notes:
+        facts["notes"] = " ".join([*remarks, "; ".join(outcome.notes)]).strip()
     return {key: validate.strip_control_chars(text) for key, text in facts.items()}
 
 

@@ -62,7 +62,7 @@ class LocalPeer:
         # A function, since copies of the module would copy the object of a method.
         def count_backward_pass(module: nn.Module, inputs: Any, answer: Any) -> None:
             if (outputs := extract_logits(answer, module)).requires_grad:
-                outputs.register_hook(count)  # type: ignore[no-untyped-call]
+                outputs.register_hook(count)
 
         self.module.register_forward_hook(count_backward_pass)
         for layer in self.module.modules():

@@ -1,14 +1,16 @@
 """Shared parts of certificates: owners, observers, prior exposure and convexity."""
 
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 import numpy as np
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.accounting.certified_release import Guarantee, is_without_noise
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.certified_release import is_without_noise
 from dfl_unlearn.accounting.ledger.entries import EVERYONE, Scope
 from dfl_unlearn.accounting.mechanisms import Mechanism
+from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.pre_request_exposure import training_messages_by_owner
 from dfl_unlearn.engine.messages.transport import (
@@ -29,21 +31,41 @@ def owner_ledger_names(request: ForgetRequest) -> tuple[str, ...]:
     return tuple(f"peer:{i}" for i in request.peers)
 
 
+def forget_counts_by_owner(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
+    """Return the number of forgotten samples of each owner."""
+    gone = request.mask(run.data)
+    return {i: int(gone[run.data.rows(i)].sum()) for i in request.peers}
+
+
 def release_recipients(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
     """Return the recipients of a release: all non-owner peers and the public."""
     others = (i for i in range(run.topology.n) if i not in request.peers)
     return (*(f"peer:{i}" for i in others), "public")
 
 
-def network_guarantee(
-    run: TrainedRun, request: ForgetRequest, statement: Certificate
-) -> Guarantee:
-    """Return the guarantee of values that the owners send to all other peers."""
-    return Guarantee(
-        statement=statement,
-        owners=owner_ledger_names(request),
-        recipients=release_recipients(run, request),
-        pending=run.faults() is not None,
+def certify_gaussian(
+    run: TrainedRun,
+    request: ForgetRequest,
+    noise: GaussianRelease,
+    *,
+    exposure: Sequence[str],
+    **fields: Any,
+) -> Certificate:
+    """Call ``certify``; by default for the final models and a public cap."""
+    defaults = {
+        "scope": "joint",
+        "bound": "capped",
+        "group_size": None,
+        "adaptive": request.adaptive,
+    }
+    return certify(
+        request_id=request.request_id,
+        sensitivity=noise.sensitivity,
+        noise_std=noise.noise_std,
+        accountant="exact_gaussian",
+        observers=("public",),
+        exposure=(*pre_request_exposure(run, request), *exposure),
+        **defaults | fields,
     )
 
 
@@ -94,13 +116,13 @@ def pre_request_exposure(run: TrainedRun, request: ForgetRequest) -> tuple[str, 
             "messages sent before the request are unknown: the models were trained "
             "elsewhere",
         )
-    known = training_messages_by_owner(
+    sent_to = training_messages_by_owner(
         run.topology, run.config, owner_ledger_names(request), rounds
     )
     parts = []
-    if known is None:
+    if sent_to is None:
         parts.append("the owners sent asynchronously; run.messages() lists them")
-        known = {}
+        sent_to = {}
     if run.topology.server:
         # A custom strategy may select only some peers.
         sent = (
@@ -112,12 +134,12 @@ def pre_request_exposure(run: TrainedRun, request: ForgetRequest) -> tuple[str, 
             f"every owner sent {sent} to the server, and all peers received the "
             "averages"
         )
-        known = {}
-    if len(known) > 3:
-        most = max(max(counts.values(), default=0) for counts in known.values())
-        parts.append(f"{len(known)} owners sent up to {most} to each neighbour")
-        known = {}
-    for owner, counts in known.items():
+        sent_to = {}
+    if len(sent_to) > 3:
+        most = max(max(counts.values(), default=0) for counts in sent_to.values())
+        parts.append(f"{len(sent_to)} owners sent up to {most} to each neighbour")
+        sent_to = {}
+    for owner, counts in sent_to.items():
         most = max(counts.values(), default=0)
         each = f"{most} to each" if len(set(counts.values())) <= 1 else f"up to {most}"
         if counts:
@@ -199,14 +221,14 @@ def _influenced_peers(run: TrainedRun, owners: Sequence[int], rounds: int) -> li
     changed = run.topology.left or run.carried_out or run.joins or run.imported
     if rounds >= n - 1 or changed or not at_most_one_hop_per_round(run.config):
         return [i for i in range(n) if len(owners) > 1 or i not in owners]
-    found = np.zeros(n, dtype=np.bool_)
+    reached = np.zeros(n, dtype=np.bool_)
     for owner in owners:
         near = run.topology.hops(owner) <= rounds
         near[owner] = False
-        found |= near
-        if found.all():
+        reached |= near
+        if reached.all():
             break
-    return [int(i) for i in np.flatnonzero(found)]
+    return [int(i) for i in np.flatnonzero(reached)]
 
 
 def pre_request_training_rounds(run: TrainedRun) -> int:

@@ -32,7 +32,9 @@ from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
 )
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
+from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
+    gather_forget_set_at_requester,
+)
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu, walk_token
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
@@ -132,7 +134,7 @@ def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     theta = solve_ridge(RidgeSums.of(data, data.keep), data, run.model.l2)
     peers.compute({i: m * cost.cost_per_sample for i, m in counts.items()})
     payload = cost.sums_bytes(per_class=False)
-    transfer_to_requester.gather_forget_set_at_requester(
+    gather_forget_set_at_requester(
         peers.transport, counts, root, "retained samples", sums_bytes=payload
     )
     peers.compute({root: cost.solve})

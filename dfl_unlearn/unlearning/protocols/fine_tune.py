@@ -31,7 +31,6 @@ import numpy as np
 import torch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
@@ -60,12 +59,12 @@ from dfl_unlearn.unlearning.certificates.dsgd_fixed_point import (
     check_is_dsgd,
     fixed_point_violations,
 )
-from dfl_unlearn.unlearning.certificates.gaussian_release import certify_gaussian
 from dfl_unlearn.unlearning.certificates.rounding_margin import (
     ROUNDING_SHARE,
     rounding_assumption,
 )
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    certify_gaussian,
     check_privacy_budget,
     stacked_convexity_assumption,
     strong_convexity_assumptions,
@@ -73,6 +72,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_round_counts,
     check_trainer_resumable,
 )
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import check_learning_rate
@@ -128,9 +128,7 @@ class FineTune(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
-        validate.integer(
-            rounds=self.rounds, at_least=1, at_most=MAX_ROUNDS, error=wrong
-        )
+        check_round_counts(rounds=self.rounds, at_least=1)
         if self.epsilon is not None:
             validate.number(
                 epsilon=self.epsilon, above=0, error=InvalidPrivacyParameterError
@@ -166,8 +164,8 @@ class FineTune(SupportAttributes):
         if violations:
             raise UnsupportedRequestError(
                 f"epsilon: must be None for this run, got {self.epsilon:g} and a "
-                f"training whose {', '.join(violations)} {SETTINGS}; leave epsilon out, or "
-                "use newton-fisher or retrain"
+                f"training whose {', '.join(violations)} {SETTINGS}; leave epsilon "
+                "out, or use newton-fisher or retrain"
             )
         FixedPointEquation(
             without_departing_peer(run, request), run.data.without(request)

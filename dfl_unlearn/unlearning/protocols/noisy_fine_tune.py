@@ -23,7 +23,6 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
@@ -43,11 +42,14 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.gaussian_release import certify_gaussian
-from dfl_unlearn.unlearning.certificates.shared_assumptions import check_privacy_budget
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    certify_gaussian,
+    check_privacy_budget,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_round_counts,
     check_trainer_resumable,
 )
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
@@ -115,9 +117,7 @@ class NoisyFineTune(SupportAttributes):
         validate.number(epsilon=self.epsilon, above=0, error=private)
         validate.number(delta=self.delta, above=0, below=1, error=private)
         if self.rounds is not None:
-            validate.integer(
-                rounds=self.rounds, at_least=0, at_most=MAX_ROUNDS, error=wrong
-            )
+            check_round_counts(rounds=self.rounds)
         validate.one_of(("fresh", "retrained"), reference=self.reference)
         validate.one_of(
             ("one_source", "every_peer"), noise_placement=self.noise_placement
@@ -146,8 +146,8 @@ class NoisyFineTune(SupportAttributes):
         if condition is not None and condition.state == "violated":
             raise SensitivityUnprovenError(
                 "model: must start independently of the peers' data for "
-                f"noisy-fine-tune, got {condition.name} trained on it, which this noise "
-                "does not mask; train from fresh weights"
+                f"noisy-fine-tune, got {condition.name} trained on it, which this "
+                "noise does not mask; train from fresh weights"
             )
         if run.config.private is not None and not run.keyed:
             raise SensitivityUnprovenError(

@@ -117,15 +117,6 @@ def next_round_with_requester(run: TrainedRun, request: ForgetRequest) -> int:
     return transport.clock
 
 
-def wait_for_requester(
-    run: TrainedRun, request: ForgetRequest, transport: Transport
-) -> None:
-    """Advance a transport to the round in which the requester is available."""
-    if isinstance(transport, FaultyTransport):
-        transport.clock = next_round_with_requester(run, request)
-        transport.mark("received")
-
-
 def announce_retraining(
     run: TrainedRun, request: ForgetRequest, transport: Transport
 ) -> TrainedRun:

@@ -6,18 +6,18 @@ Only the owners' models are corrected; subclasses propagate the correction in
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, average
+from dfl_unlearn.engine.run_events import CORRECTS, TRAINS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
@@ -50,6 +50,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     only,
     uses_of,
 )
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 Floats = NDArray[np.float64]
 
@@ -105,28 +106,28 @@ class RequesterVariant:
         return self.protocol.owners_method
 
     @property
-    def kinds(self) -> frozenset[ForgetKind]:
-        """The supported request kinds."""
-        return kinds_of(self.protocol.method)
-
-    @property
-    def needs(self) -> frozenset[RecordPart]:
-        """Parts of the training record that the methods need."""
-        parts: frozenset[RecordPart] = frozenset()
-        for method in (self.protocol.method, self.neighbours_method):
-            parts |= getattr(method, "needs", frozenset())
-        return parts
-
-    @property
-    def claim(self) -> Literal["exact", "certified"] | None:
-        """The strongest possible certificate status."""
-        return getattr(self.protocol.method, "claim", None)
+    def supports(self) -> ProtocolSupport:
+        """What the methods support; each is given its peer's personal state."""
+        owners, others = self.protocol.method, self.neighbours_method
+        used = uses_of(owners) | uses_of(others)
+        reads = CORRECTS if used or self.protocol.reentry != "requester" else TRAINS
+        if "history" in used:
+            reads |= {"training record"}
+        return ProtocolSupport(
+            kinds=kinds_of(owners),
+            reads=reads | {"unreleased state"},
+            needs=frozenset(
+                part for each in (owners, others) for part in getattr(each, "needs", ())
+            ),
+            claim=getattr(owners, "claim", None),
+            serves_local_layers=False,
+        )
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
         """Return all of ``needs`` if every owner saved it in an earlier request."""
         keeps: frozenset[str] = getattr(self.protocol.method, "keeps", frozenset())
         has = [keeps <= set(run.personal.get(peer, {})) for peer in request.peers]
-        return self.needs if keeps and all(has) else frozenset()
+        return self.supports.needs if keeps and all(has) else frozenset()
 
     def check_fields(self) -> None:
         """Reject hyperparameters that this variant does not support."""

@@ -20,6 +20,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     RequesterVariant,
     run_local_method,
 )
+from dfl_unlearn.unlearning.requests.correction_dilution import forgotten_rows
 from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalTask,
@@ -107,12 +108,7 @@ class AllPeersVariant(RequesterVariant):
         also holds the forgotten samples, indexed after the peer's own.
         """
         protocol = self.protocol
-        shared: TensorBatch | None = None
-        if protocol.share_forget:
-            mask = request.mask(run.data)
-            index = torch.from_numpy(np.flatnonzero(mask))
-            store = run.data.store
-            shared = TensorBatch(store.inputs[index], store.labels[index])
+        shared = forgotten_rows(run, request) if protocol.share_forget else None
         needs_own = bool(
             {"retain_inputs", "retain_labels"} & uses_of(self.neighbours_method)
         )
@@ -173,7 +169,8 @@ class NotifyVariant(AllPeersVariant):
         if protocol.share_forget:
             notes.append(
                 f"disclosure: the {request.size(run.data)} forgotten samples "
-                f"themselves were sent to {recipients}, who must be trusted to delete them"
+                f"themselves were sent to {recipients}, who must be trusted to delete "
+                "them"
             )
         start.notes = tuple(notes)
         super().propagate_result(start)

@@ -8,17 +8,17 @@ on the forget set.
 """
 
 from collections.abc import Mapping
-from typing import Literal, get_args
+from typing import get_args
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.data.forget import ForgetKind, ForgetRequest, RowKind
+from dfl_unlearn.data.forget import ForgetRequest, RowKind
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.personal_state import Personal
-from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
@@ -52,6 +52,7 @@ from dfl_unlearn.unlearning.requests.recovery_message_log import (
     retain_set_engine_setup,
 )
 from dfl_unlearn.unlearning.single_model.interface import methods
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 START, ROUND = "network-start", "network-round"
 """Personal tensors: the checkpoint for later requests, ``(P,)``, and its round."""
@@ -63,19 +64,14 @@ class RewindNetworkVariant(RequesterVariant):
     """``reentry="rewind_network"``: the method only sets the depth and the noise."""
 
     @property
-    def kinds(self) -> frozenset[ForgetKind]:
-        """All request kinds that remove samples."""
-        return frozenset(get_args(RowKind))
-
-    @property
-    def needs(self) -> frozenset[RecordPart]:
-        """Empty: without a record, the peers rewind to the initial parameters."""
-        return frozenset()
-
-    @property
-    def claim(self) -> Literal["exact"]:
-        """``exact``, since rewinding to the start is retraining."""
-        return "exact"
+    def supports(self) -> ProtocolSupport:
+        """Without a record the peers rewind to the start, which is exact retraining."""
+        return ProtocolSupport(
+            kinds=frozenset(get_args(RowKind)),
+            reads=CORRECTS | {"unreleased state", "training record"},
+            claim="exact",
+            serves_local_layers=False,
+        )
 
     def check_fields(self) -> None:
         """Reject contradictory hyperparameters."""

@@ -30,7 +30,6 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
-from dfl_unlearn.engine.run_events import CORRECTS, TRAINS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -56,7 +55,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.owner_only_variants import (
     PinnedVariant,
     ScaledVariant,
 )
-from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod, uses_of
+from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 __all__ = ["GOSSIP", "AtPeer", "without_noise"]
@@ -127,22 +126,11 @@ class AtPeer(AtPeerFields, SupportAttributes):
 
     @property
     def supports(self) -> ProtocolSupport:
-        """What it supports; every method is given its peer's personal state."""
-        variant = choose_variant(self)
-        used = uses_of(self.method) | uses_of(variant.neighbours_method)
-        reads = TRAINS if not used and self.reentry == "requester" else CORRECTS
-        if "history" in used or self.reentry == "rewind_network":
-            reads |= {"training record"}
-        return ProtocolSupport(
-            kinds=variant.kinds,
-            reads=reads | {"unreleased state"},
-            needs=variant.needs,
-            claim=variant.claim,
-            serves_local_layers=False,
-        )
+        """What it supports with these hyperparameters."""
+        return choose_variant(self).supports
 
     @property
-    def claim(self) -> Literal["exact", "certified"] | None:  # type: ignore[override]
+    def claim(self) -> Literal["exact", "certified"] | None:
         """The strongest possible status; the class alone does not determine it."""
         return self.supports.claim
 

@@ -44,7 +44,7 @@ from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.local_history import known_objective_constants
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
-from dfl_unlearn.unlearning.certificates.gaussian_release import certify_gaussian
+from dfl_unlearn.unlearning.certificates.shared_assumptions import certify_gaussian
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
     LossConstants,
     nonconvex_by_type,
@@ -152,10 +152,10 @@ def a_priori_sensitivity_bound(
     if constants.nonconvex and method.regime == "auto":
         possible = {"nonconvex": True}
     asked = [r for r in possible if method.regime in ("auto", r) and possible[r]]
-    found: dict[Regime, float] = {}
+    by_name: dict[Regime, float] = {}
     for regime in asked:
         try:
-            found[regime] = rewind_sensitivity_bound(
+            by_name[regime] = rewind_sensitivity_bound(
                 topology=run.topology,
                 form=form,
                 local_steps=int(local.per_round(run.data.sizes).max()),
@@ -171,16 +171,16 @@ def a_priori_sensitivity_bound(
         except SensitivityUnprovenError:
             if method.regime != "auto":
                 raise
-    if not found or not math.isfinite(min(found.values())):
-        known = ", ".join(f"{name} {value:.3g}" for name, value in found.items())
+    if not by_name or not math.isfinite(min(by_name.values())):
+        listed = ", ".join(f"{name} {value:.3g}" for name, value in by_name.items())
         raise SensitivityUnprovenError(
             f"regime: must give a finite bound, got {method.regime!r} with "
-            f"{known or 'none for this model'}; rewind further, up to all "
+            f"{listed or 'none for this model'}; rewind further, up to all "
             f"{run.config.rounds} rounds, or use epsilon=None"
         )
-    regime = min(found, key=lambda name: found[name])
+    regime = min(by_name, key=lambda name: by_name[name])
     rounding = _rounding_error_bound(run, request, constants, regime)
-    sensitivity, rounded = rounding.add_to_sensitivity(found[regime])
+    sensitivity, rounded = rounding.add_to_sensitivity(by_name[regime])
     return NetworkBound(
         sensitivity=sensitivity,
         rounding=rounding,
@@ -203,9 +203,9 @@ def _rounding_error_bound(
     assert slope is not None
     slopes = [float(slope.value)]  # other peers' states move too
     for peer in range(run.topology.n):
-        known = known_objective_constants(run, peer, request.mask(run.data))
-        if "gradient_bound" in known:
-            slopes.append(float(known["gradient_bound"].value))
+        per_peer = known_objective_constants(run, peer, request.mask(run.data))
+        if "gradient_bound" in per_peer:
+            slopes.append(float(per_peer["gradient_bound"].value))
     convex = constants.strong_convexity
     start = initial_state(run.model, run.topology.n, config, run.rng).params
     return training_rounding_bound(
@@ -232,8 +232,8 @@ def _forgotten_fractions(
     run: TrainedRun, request: ForgetRequest
 ) -> NDArray[np.float64]:
     """Return the fraction of each peer's samples removed by all requests so far."""
-    kept = run.data.without(request).retained
-    shares: NDArray[np.float64] = 1 - kept / np.maximum(run.data.sizes, 1)
+    retained = run.data.without(request).retained
+    shares: NDArray[np.float64] = 1 - retained / np.maximum(run.data.sizes, 1)
     return shares * (run.data.sizes > 0)
 
 
@@ -242,22 +242,22 @@ def _loss_constants(
 ) -> LossConstants:
     """Return L over all peers, G over those that lost samples, and mu if convex."""
     gone = request.mask(run.data)
-    known = [
+    per_peer = [
         known_objective_constants(run, peer, gone) for peer in range(run.topology.n)
     ]
     lacking = np.flatnonzero(_forgotten_fractions(run, request) > 0)
     everyone = range(run.topology.n)
-    found: dict[str, Assumption | None] = dict.fromkeys(_FIELDS)
+    by_name: dict[str, Assumption | None] = dict.fromkeys(_FIELDS)
     for field in _FIELDS:
         peers = lacking.tolist() if field == "gradient_bound" else everyone
         given: float | None = getattr(method, field)
         if given is not None:
             decay = run.model.l2 + run.config.local.weight_decay
-            found[field] = user_stated_constant(field, given, run.model, decay)
-        elif all(field in known[peer] for peer in peers):
-            each = [known[peer][field] for peer in peers]
+            by_name[field] = user_stated_constant(field, given, run.model, decay)
+        elif all(field in per_peer[peer] for peer in peers):
+            each = [per_peer[peer][field] for peer in peers]
             each.sort(key=lambda constant: float(constant.value))
-            found[field] = each[0 if field == "strong_convexity" else -1]
+            by_name[field] = each[0 if field == "strong_convexity" else -1]
         elif field != "strong_convexity":
             raise SensitivityUnprovenError(
                 f"{field}: must be known to certify the network, got none for this "
@@ -265,9 +265,9 @@ def _loss_constants(
                 "model, or use epsilon=None"
             )
     # Clipping per-sample gradients can make even a linear model non-convex.
-    unproven = any("strong_convexity" not in each for each in known)
+    unproven = any("strong_convexity" not in each for each in per_peer)
     return LossConstants(
-        **found,
+        **by_name,
         nonconvex=nonconvex_by_type(run.model) or (run.model.convex and unproven),
     )
 
@@ -278,7 +278,7 @@ def _bound_conditions(
     """Return the conditions of the bound, each held or violated."""
     config, local = run.config, run.config.local
     steps = local.per_round(run.data.sizes)
-    kept = run.data.without(request).retained
+    retained = run.data.without(request).retained
     why = why_dsgd_theory_fails(run, despite=("weights",))
     checks = [
         ("training iteration", not why, why or f"d-sgd, {form}"),
@@ -293,7 +293,11 @@ def _bound_conditions(
         ("momentum", local.momentum == 0, f"{local.momentum:g}"),
         ("local steps", steps.min() == steps.max(), f"at most {steps.max()} a round"),
         ("weights of peers", config.peer_weighting == "uniform", config.peer_weighting),
-        ("rows left at owners", bool((kept > 0).all()), f"at least {kept.min()}"),
+        (
+            "rows left at owners",
+            bool((retained > 0).all()),
+            f"at least {retained.min()}",
+        ),
     ]
     if local.optimizer != "sgd":
         checks.append(("optimizer", False, local.optimizer))

@@ -46,10 +46,10 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     TOLERANCE,
     relative_distance,
 )
-from dfl_unlearn.unlearning.certificates.gaussian_release import certify_gaussian
 from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    certify_gaussian,
     check_privacy_budget,
     owner_ledger_names,
     release_recipients,

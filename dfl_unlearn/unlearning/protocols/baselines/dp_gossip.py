@@ -35,7 +35,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidPrivacyParameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
-from dfl_unlearn.unlearning.contracts import Outcome, baselines
+from dfl_unlearn.unlearning.contracts import Outcome, baselines, label_of
 from dfl_unlearn.unlearning.protocols.baselines import dp_gossip_certificate as claims
 from dfl_unlearn.unlearning.protocols.baselines import langevin
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
@@ -99,9 +99,8 @@ class DpGossipBaseline(SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after ``rounds`` rounds; with 0 nothing is sent or spent."""
         self.check(run, request)
+        peers, name = ProtocolContext(self, run, request, rng), label_of(self)
         if self.rounds:
-            return langevin.run_langevin_rounds(
-                self, run, request, rounds=self.rounds, delta=self.delta
-            )
+            return langevin.run_langevin_rounds(peers, name, self.rounds, self.delta)
         certificate = claims.group_privacy_certificate(run, request, self.delta)
-        return ProtocolContext(self, run, request, rng).outcome(certificate=certificate)
+        return peers.outcome(certificate=certificate)

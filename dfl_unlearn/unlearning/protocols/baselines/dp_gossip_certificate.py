@@ -16,6 +16,9 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.tracing.pairwise_privacy_conditions import training_mechanisms
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    forget_counts_by_owner,
+)
 
 
 def check_group_privacy_applies(run: TrainedRun, request: ForgetRequest) -> None:
@@ -103,12 +106,6 @@ def group_privacy_certificate(
     )
 
 
-def forget_counts_by_owner(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
-    """Return the number of forgotten samples of each owner."""
-    gone = request.mask(run.data)
-    return {i: int(gone[run.data.rows(i)].sum()) for i in request.peers}
-
-
 def recorded_dp_mechanisms(run: TrainedRun) -> list[SampledGaussianMechanism]:
     """Return the mechanisms that the ledger records for the training rounds.
 
@@ -128,20 +125,20 @@ def recorded_dp_mechanisms(run: TrainedRun) -> list[SampledGaussianMechanism]:
             "changed by an earlier request; forget all samples in one request on the "
             "trained run"
         )
-    found = training_mechanisms(run.ledger)
+    mechanisms = training_mechanisms(run.ledger)
     same = [
         steps.steps
-        for steps in found
+        for steps in mechanisms
         if (steps.rate, steps.noise_multiplier)
         == (trainer.rate, trainer.noise_multiplier)
     ]
-    if len(found) != len(run.ledger.entries) or sum(same) < rounds:
+    if len(mechanisms) != len(run.ledger.entries) or sum(same) < rounds:
         raise SensitivityUnprovenError(
             f"ledger: must hold the run's {rounds} private rounds and nothing "
             f"else, got {sum(same)} of them in {len(run.ledger.entries)} entries; it "
             "belongs to another run or to other releases"
         )
-    return found
+    return mechanisms
 
 
 def dp_training_assumptions(trainer: DpGossip, rounds: int) -> list[Assumption]:

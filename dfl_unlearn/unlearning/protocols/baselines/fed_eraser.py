@@ -21,7 +21,6 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
@@ -42,6 +41,7 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     replayed_updates,
     weight_ratios_after_request,
 )
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -81,14 +81,9 @@ class FedEraser(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
-        validate.integer(every=self.every, at_least=1, at_most=MAX_ROUNDS, error=wrong)
+        check_round_counts(every=self.every, at_least=1)
         validate.number(calibration=self.calibration, above=0, at_most=1, error=wrong)
-        validate.integer(
-            recovery_rounds=self.recovery_rounds,
-            at_least=0,
-            at_most=MAX_ROUNDS,
-            error=wrong,
-        )
+        check_round_counts(recovery_rounds=self.recovery_rounds)
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training that does not consist of averaged updates."""

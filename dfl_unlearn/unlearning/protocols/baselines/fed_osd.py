@@ -26,7 +26,6 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -54,6 +53,7 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     mix_local_models,
 )
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
     restart_lr_schedule,
     with_learning_rate,
@@ -98,9 +98,7 @@ class FedOsd(RecoveringBaseline):
         """Validate the hyperparameters."""
         super().__post_init__()
         wrong = InvalidHyperparameterError
-        validate.integer(
-            rounds=self.rounds, at_least=1, at_most=MAX_ROUNDS, error=wrong
-        )
+        check_round_counts(rounds=self.rounds, at_least=1)
         if self.learning_rate is not None:
             validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
 

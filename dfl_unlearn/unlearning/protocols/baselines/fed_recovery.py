@@ -23,14 +23,11 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
@@ -42,6 +39,7 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     replayed_updates,
     weight_ratios_after_request,
 )
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -74,12 +72,7 @@ class FedRecovery(SupportAttributes):
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
-        validate.integer(
-            recovery_rounds=self.recovery_rounds,
-            at_least=0,
-            at_most=MAX_ROUNDS,
-            error=InvalidHyperparameterError,
-        )
+        check_round_counts(recovery_rounds=self.recovery_rounds)
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training that does not consist of averaged updates."""

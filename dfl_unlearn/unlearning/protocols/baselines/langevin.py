@@ -19,7 +19,6 @@ import numpy as np
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.bounds.langevin import last_iterate_sensitivity
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
@@ -30,24 +29,21 @@ from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.dsgd_assumptions import why_dsgd_theory_fails
 from dfl_unlearn.errors import (
     GroupPrivacyError,
-    InvalidHyperparameterError,
     InvalidPrivacyParameterError,
     SensitivityUnprovenError,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.context import ProtocolContext
-from dfl_unlearn.unlearning.contracts import (
-    Outcome,
-    UnlearningProtocol,
-    baselines,
-    label_of,
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    forget_counts_by_owner,
 )
+from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.contracts import Outcome, baselines, label_of
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip_certificate import (
     check_group_privacy_applies,
     dp_training_assumptions,
-    forget_counts_by_owner,
     group_rdp_curve,
 )
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _LEAST_EPSILON = 1e-6  # 0 would be mistaken for exact retraining
@@ -90,12 +86,7 @@ class Langevin(SupportAttributes):
         wrong = InvalidPrivacyParameterError
         validate.number(epsilon=self.epsilon, at_least=_LEAST_EPSILON, error=wrong)
         validate.number(delta=self.delta, above=0, below=1, error=wrong)
-        validate.integer(
-            most_rounds=self.most_rounds,
-            at_least=1,
-            at_most=MAX_ROUNDS,
-            error=InvalidHyperparameterError,
-        )
+        check_round_counts(most_rounds=self.most_rounds, at_least=1)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject training that is not private or contracts too slowly."""
@@ -120,7 +111,8 @@ class Langevin(SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the required rounds, with its certificate."""
         rounds = self.rounds_for(run, request)
-        return run_langevin_rounds(self, run, request, rounds=rounds, delta=self.delta)
+        peers = ProtocolContext(self, run, request, rng)
+        return run_langevin_rounds(peers, label_of(self), rounds, self.delta)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -186,16 +178,11 @@ class LangevinBound:
 
 
 def run_langevin_rounds(
-    protocol: UnlearningProtocol,
-    run: TrainedRun,
-    request: ForgetRequest,
-    *,
-    rounds: int,
-    delta: float,
+    peers: ProtocolContext, name: str, rounds: int, delta: float
 ) -> Outcome:
     """Run further private rounds and record them in the ledger."""
-    certificate = _certificate(label_of(protocol), run, request, rounds, delta)
-    peers = ProtocolContext(protocol, run, request)
+    run, request = peers.run, peers.request
+    certificate = _certificate(name, run, request, rounds, delta)
     # As for every release, the noise is keyed by the request id and the attempt's key.
     if run.ledger.attempt:
         peers.run = run.replaced(rng=run.rng.child(request.request_id))

@@ -21,7 +21,6 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.noise.clip_and_add_noise import project_ball_
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -37,6 +36,7 @@ from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import 
     check_classifier,
     check_one_model,
 )
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _UNTRAINED = 10
@@ -78,14 +78,9 @@ class ProjectedAscent(SupportAttributes):
         """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
-        validate.integer(steps=self.steps, at_least=1, at_most=MAX_ROUNDS, error=wrong)
+        check_round_counts(steps=self.steps, at_least=1)
         validate.integer(batch_size=self.batch_size, at_least=1, error=wrong)
-        validate.integer(
-            recovery_rounds=self.recovery_rounds,
-            at_least=0,
-            at_most=MAX_ROUNDS,
-            error=wrong,
-        )
+        check_round_counts(recovery_rounds=self.recovery_rounds)
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a regression model, which has no chance-level loss."""
@@ -114,9 +109,7 @@ class ProjectedAscent(SupportAttributes):
         if not run.topology.server:
             peers.transport.all_reduce("mean model", centre.nbytes, owner)
         radius = _projection_radius(run.model, centre, rng)
-        theta, losses, gradients = self._ascent(run, request, centre, radius, rng)
-        peers.compute({owner: gradients})
-        peers.count(steps_forget=len(losses))
+        theta, losses = self._ascent(peers, centre, radius)
         peers.recover(peers.broadcast(owner, theta), self.recovery_rounds)
         return peers.outcome(
             trace={"forget_loss": np.array(losses)},
@@ -124,14 +117,10 @@ class ProjectedAscent(SupportAttributes):
         )
 
     def _ascent(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        centre: Tensor,
-        radius: float,
-        rng: RngTree,
-    ) -> tuple[Tensor, list[float], int]:
-        """Return the final point, the loss before each step and the gradient count."""
+        self, peers: ProtocolContext, centre: Tensor, radius: float
+    ) -> tuple[Tensor, list[float]]:
+        """Return the final point and the loss before each step."""
+        run, request, rng = peers.run, peers.request, peers.rng
         store, gone = run.data.store, np.flatnonzero(request.mask(run.data))
         draws = rng.numpy("method", who=request.requester, request=request.request_id)
         theta, size = centre, min(self.batch_size, len(gone))
@@ -146,7 +135,9 @@ class ProjectedAscent(SupportAttributes):
             losses.append(loss.item())
             theta = theta + self.learning_rate * torch.autograd.grad(loss, leaf)[0]
             project_ball_(theta, radius, centre)
-        return theta, losses, size * len(losses)
+        peers.compute({request.requester: size * len(losses)})
+        peers.count(steps_forget=len(losses))
+        return theta, losses
 
 
 def _projection_radius(model: FlatModel, centre: Tensor, rng: RngTree) -> float:

@@ -7,16 +7,14 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, label_of
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+    check_round_counts,
     check_trainer_resumable,
 )
 from dfl_unlearn.unlearning.support import SupportAttributes
@@ -37,12 +35,7 @@ class RecoveringBaseline(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         if self.recovery_rounds is not None:
-            validate.integer(
-                recovery_rounds=self.recovery_rounds,
-                at_least=0,
-                at_most=MAX_ROUNDS,
-                error=InvalidHyperparameterError,
-            )
+            check_round_counts(recovery_rounds=self.recovery_rounds)
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject recovery with a trainer that cannot resume from a state."""

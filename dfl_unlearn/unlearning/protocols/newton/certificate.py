@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Bound, Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
-from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
@@ -61,15 +60,13 @@ def state_guarantee(
         variant.planned_releases(run, correction),
     )
     assumptions = [
-        *list_assumptions(variant, run, request, correction, bound),
+        *_assumptions(variant, peers, correction, bound),
         *secure_noise_assumptions(plan.release, plan.coordinates, of="the release"),
         *membership_assumptions(run, peers.transport),
     ]
     notes = bound_evidence_notes(prior, correction, run, missed=bound == "none")
     return Statement(
-        certificate=build_certificate(
-            variant, run, request, assumptions, plan, bound=bound
-        ),
+        certificate=_certificate(variant, peers, assumptions, plan, bound),
         plan=plan,
         evidence=Evidence.of(variant.method, request.request_id, assumptions, notes),
         prior=prior,
@@ -105,15 +102,11 @@ def bound_kind_within_cap(
     )
 
 
-def list_assumptions(
-    variant: NewtonVariant,
-    run: TrainedRun,
-    request: ForgetRequest,
-    correction: Correction,
-    bound: Bound,
+def _assumptions(
+    variant: NewtonVariant, peers: ProtocolContext, correction: Correction, bound: Bound
 ) -> list[Assumption]:
     """Return all assumptions of the guarantee; called before the release."""
-    protocol = variant.protocol
+    protocol, run, request = variant.protocol, peers.run, peers.request
     assumptions = [
         *variant.model_assumptions(run),
         Assumption(
@@ -179,18 +172,16 @@ def list_assumptions(
     )
 
 
-def build_certificate(
+def _certificate(
     variant: NewtonVariant,
-    run: TrainedRun,
-    request: ForgetRequest,
+    peers: ProtocolContext,
     assumptions: list[Assumption],
     plan: ReleasePlan,
-    *,
     bound: Bound,
 ) -> Certificate:
     """Return what this request's releases guarantee."""
-    protocol, curve = variant.protocol, plan.curve
-    secure = protocol.noise_mode == "secure"
+    protocol, run, request = variant.protocol, peers.run, peers.request
+    curve, secure = plan.curve, protocol.noise_mode == "secure"
     epsilon, delta = total_privacy_loss(protocol.epsilon, protocol.delta, assumptions)
     return certify(
         method=variant.method,

@@ -10,6 +10,7 @@ from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
 from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 
 Target = Literal["consensus", "dsgd_fixed_point"]
 NewtonScope = Literal["joint", "release", "view", "view_joint"]
@@ -187,12 +188,7 @@ class NewtonFields(UnlearningProtocol):
             convex_head=self.convex_head,
             disclose_m=self.disclose_m,
         )
-        validate.integer(
-            recovery_rounds=self.recovery_rounds,
-            at_least=0,
-            at_most=MAX_ROUNDS,
-            error=wrong,
-        )
+        check_round_counts(recovery_rounds=self.recovery_rounds)
         _reject_contradictory_settings(self)
 
     @property

@@ -10,8 +10,16 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import Statistics
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.unlearning.certificates.exact import certify_exact, keeps_divisors
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    forget_counts_by_owner,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
-from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
+from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
+    assign_statistics_holder,
+    gather_forget_set_at_requester,
+    send_statistics_to_requester,
+    statistics_exposure,
+)
 
 
 def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statistics:
@@ -19,7 +27,7 @@ def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statis
     run, request, transport = peers.run, peers.request, peers.transport
     data, requester = run.data, request.requester
     sums, cost = RidgeSums(**statistics.shared), RidgeCost.of(data)
-    transfer_to_requester.send_statistics_to_requester(transport, statistics, requester)
+    send_statistics_to_requester(transport, statistics, requester)
     # X'X and X'Y are integer sums over samples, so subtraction is exact.
     if (
         sums.per_class
@@ -29,8 +37,8 @@ def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statis
         sums = sums.without_class(request.class_id)
     else:
         sums -= RidgeSums.of(data, request.mask(data), per_class=sums.per_class)
-        counts = transfer_to_requester.forget_set_size_per_owner(run, request)
-        if not transfer_to_requester.gather_forget_set_at_requester(
+        counts = forget_counts_by_owner(run, request)
+        if not gather_forget_set_at_requester(
             transport,
             counts,
             requester,
@@ -42,9 +50,7 @@ def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statis
     theta = solve_ridge(sums, peers.retain, run.model.l2).to(run.state.params.dtype)
     peers.compute({requester: cost.solve})
     reduced = Statistics(shared={"gram": sums.gram, "cross": sums.cross})
-    reduced = transfer_to_requester.assign_statistics_holder(
-        transport, reduced, request
-    )
+    reduced = assign_statistics_holder(transport, reduced, request)
     peers.adopt(peers.broadcast(requester, theta))
     peers.state = replace(peers.state, round=run.config.rounds)
     return reduced
@@ -73,7 +79,7 @@ def ridge_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
             *run.conditions(request, steps=False),
         ),
         reference=EMPTY_POSITIONS if keeps_divisors(run, request) else NEVER_HAD,
-        exposure=transfer_to_requester.statistics_exposure(run, request, "X'X and X'Y"),
+        exposure=statistics_exposure(run, request, "X'X and X'Y"),
         notes=(
             "the numbers of samples that each peer stores and retains are treated as "
             "public",

@@ -29,6 +29,9 @@ from dfl_unlearn.models.curvature.stored.kfac_step import (
     kfac_step_and_cost,
     kronecker_factor_sums,
 )
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    forget_counts_by_owner,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
@@ -42,7 +45,10 @@ from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     Correction,
     NewtonVariant,
 )
-from dfl_unlearn.unlearning.protocols.one_shot import transfer_to_requester
+from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
+    gather_forget_set_at_requester,
+    statistics_exposure,
+)
 
 
 class StoredStatisticsVariant(NewtonVariant):
@@ -68,9 +74,7 @@ class StoredStatisticsVariant(NewtonVariant):
         """Store the release hyperparameters and the statistics."""
         super().__init__(protocol)
         self.statistics = statistics
-        self._exposure = transfer_to_requester.statistics_exposure(
-            run, request, self.contents
-        )
+        self._exposure = statistics_exposure(run, request, self.contents)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Do nothing; ``OneShotNewton.check`` validates the run."""
@@ -162,10 +166,10 @@ class StoredHessianVariant(StoredStatisticsVariant):
         self.statistics = Statistics(
             shared={**shared, "sums": total, "rounding": rounding}, own=own
         )
-        counts = transfer_to_requester.forget_set_size_per_owner(run, request)
+        counts = forget_counts_by_owner(run, request)
         each = newton_step.hessian_cost_per_sample(model)
         peers.compute({i: m * each for i, m in counts.items()})
-        transfer_to_requester.gather_forget_set_at_requester(
+        gather_forget_set_at_requester(
             peers.transport, counts, request.requester, sums_bytes=total.nbytes
         )
 
@@ -218,8 +222,8 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         forgotten, requester = request.mask(data), request.requester
         # Choosing the damping needs every forgotten sample.
         size = data.store.inputs[0].nbytes + data.store.labels[0].nbytes
-        counts = transfer_to_requester.forget_set_size_per_owner(run, request)
-        transfer_to_requester.gather_forget_set_at_requester(
+        counts = forget_counts_by_owner(run, request)
+        gather_forget_set_at_requester(
             peers.transport, counts, requester, sample_bytes=size
         )
         weights = shared["weights"].numpy()

@@ -11,20 +11,11 @@ from dataclasses import replace
 from itertools import pairwise
 
 import networkx as nx
-import numpy as np
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import Statistics
-
-
-def forget_set_size_per_owner(
-    run: TrainedRun, request: ForgetRequest
-) -> dict[int, int]:
-    """Return the size of each owner's part of the forget set."""
-    counts = np.bincount(run.data.owner[request.mask(run.data)], minlength=run.data.n)
-    return {owner: int(counts[owner]) for owner in request.peers}
 
 
 def send_statistics_to_requester(
@@ -48,7 +39,7 @@ def gather_forget_set_at_requester(
 ) -> bool:
     """Send the other owners' parts of a forget set to the requester along a tree.
 
-    ``counts`` comes from ``forget_set_size_per_owner``; ``kind`` names the samples in
+    ``counts`` comes from ``forget_counts_by_owner``; ``kind`` names the samples in
     the log. Owners send samples of ``sample_bytes`` each or sums of ``sums_bytes``,
     aggregated on the way; None marks a form that is not sufficient. Returns whether
     sums were sent, which happens if they take fewer bytes.

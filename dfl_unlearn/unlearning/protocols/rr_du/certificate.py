@@ -119,11 +119,11 @@ class Claim:
         cls, protocol: RrDuFields, run: TrainedRun, request: ForgetRequest, route: Route
     ) -> "Claim":
         """Plan a walk's guarantee before anything is spent or sent."""
-        kept = run.data.without(request)
-        scale = peer_objective_weights(kept, run.config.peer_weighting)
+        retain = run.data.without(request)
+        scale = peer_objective_weights(retain, run.config.peer_weighting)
         source = route.source
         stored = int(run.data.retained[source])
-        share = int(kept.retained[source]) / stored
+        share = int(retain.retained[source]) / stored
         sensitivity = 0.0
         if protocol.alignment == "lightweight":
             assert protocol.clip_norm is not None

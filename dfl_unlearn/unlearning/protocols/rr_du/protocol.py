@@ -48,11 +48,16 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
+    reject_secure_after_seeded,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.rr_du import walk_planning
@@ -140,7 +145,21 @@ class RrDu(RrDuFields, SupportAttributes):
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a walk that is unsupported, unprovable or over budget."""
-        walk_planning.check_walk_and_budget(self, run, request)
+        self.check_network(run.topology, request)
+        if run.config.faults.unreliable and self.dissemination == "gossip_average":
+            raise UnsupportedRequestError(
+                "dissemination: must be 'tree', 'flood' or 'push' in a network with "
+                "faults, got 'gossip_average'; set dissemination='tree'"
+            )
+        if self.noise_mode == "secure":
+            reject_secure_after_seeded(run, request)
+        if self.alignment == "lightweight" and len(request.peers) > 1:
+            raise UnsupportedRequestError(
+                "request: must have one owner with alignment='lightweight', got "
+                f"{len(request.peers)}; use alignment='exact'"
+            )
+        multiples_after_broadcast(run.topology, request.requester, self.dissemination)
+        walk_planning.plan_guarantee(self, run, request).check_budget(run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity of the initial release."""

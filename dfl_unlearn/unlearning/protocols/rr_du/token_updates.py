@@ -18,12 +18,10 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     clip_rows,
     project_ball_,
 )
-from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.loop_fallback import per_sample_gradients
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
@@ -56,15 +54,8 @@ class Token:
         self._pace = pace = WalkSchedule.of(protocol, run, request)
         self.rule = pace.rule(protocol, run)
         as_trained = pace.origin is not None and not run.model.convex
-        self._local = LocalGradients(
-            run.model,
-            self._data,
-            rows=pace.rows,
-            dtype=run.state.params.dtype if as_trained else torch.float64,
-            rng=rng,
-            request_id=request.request_id,
-            batch_size=run.config.local.batch_size,
-        )
+        dtype = run.state.params.dtype if as_trained else torch.float64
+        self._local = LocalGradients(peers, pace.rows, dtype)
         self._scale = claim.scale
         self._edge: list[bool] = []
         self._gradients = self._visits = 0
@@ -233,27 +224,16 @@ class LocalGradients:
     """Gradients on individual peers' retain sets."""
 
     def __init__(
-        self,
-        model: FlatModel,
-        data: PeerData,
-        *,
-        rows: int | None,
-        dtype: torch.dtype,
-        rng: RngTree,
-        request_id: str,
-        batch_size: int | None = None,
+        self, peers: ProtocolContext, rows: int | None, dtype: torch.dtype
     ) -> None:
-        """Prepare mini-batch sampling.
+        """Prepare mini-batches of at most ``rows`` samples per visit; None uses all.
 
-        ``rows`` limits the samples per visit; None uses all. Gradients are computed in
-        ``dtype``, since convolutions are slow in float64. ``batch_size`` is training's,
-        which matters if the model couples the samples of a batch.
+        Gradients are computed in ``dtype``, since convolutions are slow in float64.
         """
-        self._model, self._batch = model, batch_size
-        self._data = data
+        self._model, self._data = model, data = peers.run.model, peers.retain
+        self._batch = peers.run.config.local.batch_size  # for coupled samples
         self._rows, self._dtype = rows, dtype
-        self._rng = rng
-        self._request_id = request_id
+        self._rng, self._request_id = peers.rng, peers.request.request_id
         self._all = Objective(
             model=model,
             inputs=data.store.inputs,

@@ -2,15 +2,12 @@
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
+from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import TopologyError, UnsupportedRequestError
+from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import Walk, refuse_dead_ends
 from dfl_unlearn.unlearning.certificates.shared_assumptions import check_multiple_peers
-from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
-    reject_secure_after_seeded,
-)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
@@ -25,7 +22,6 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSche
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     next_round_with_requester,
     restrict_to_final_members,
-    wait_for_requester,
 )
 
 
@@ -56,27 +52,6 @@ def _effective_natural_visit(
                 raise
             return "relay"
     return protocol.natural_visit
-
-
-def check_walk_and_budget(
-    protocol: RrDuFields, run: TrainedRun, request: ForgetRequest
-) -> None:
-    """Reject a walk that is unsupported, unprovable or over budget."""
-    check_topology_walkable(protocol, run.topology, request)
-    if run.config.faults.unreliable and protocol.dissemination == "gossip_average":
-        raise UnsupportedRequestError(
-            "dissemination: must be 'tree', 'flood' or 'push' in a network with "
-            "faults, got 'gossip_average'; set dissemination='tree'"
-        )
-    if protocol.noise_mode == "secure":
-        reject_secure_after_seeded(run, request)
-    if protocol.alignment == "lightweight" and len(request.peers) > 1:
-        raise UnsupportedRequestError(
-            f"request: must have one owner with alignment='lightweight', got "
-            f"{len(request.peers)}; use alignment='exact'"
-        )
-    multiples_after_broadcast(run.topology, request.requester, protocol.dissemination)
-    plan_guarantee(protocol, run, request).check_budget(run, request)
 
 
 def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> Route:
@@ -110,7 +85,9 @@ def prepare_token(protocol: RrDuFields, peers: ProtocolContext) -> Token:
     """Plan the walk, and restrict ``peers.run`` to those present after training."""
     run, request = peers.run, peers.request
     route = plan_route(protocol, run, request)
-    wait_for_requester(run, request, peers.transport)
+    if isinstance(peers.transport, FaultyTransport):
+        peers.transport.clock = next_round_with_requester(run, request)
+    peers.transport.mark("received")
     peers.run = restrict_to_final_members(run)
     claim = Claim.of(protocol, peers.run, request, route)
     if isinstance(claim.variant, VerifiedBoundVariant) and claim.variant.measures(run):
