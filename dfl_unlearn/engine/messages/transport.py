@@ -191,31 +191,12 @@ class Transport:
                 self.exchange(kind, payload_bytes)
             return rounds
         levels = self._tree_levels(source)
-        for level, edges in enumerate(levels):
-            if how == "flood":
-                senders = {source} if level == 0 else {c for _, c in levels[level - 1]}
-                parent = {c: p for known in levels[:level] for p, c in known}
-                edges = [
-                    (i, j)
-                    for i in sorted(senders)
-                    for j in self._neighbours[i]
-                    if j != parent.get(i)
-                ]
-            self._retransmit_until_delivered(kind, edges, payload_bytes)
         if how == "flood":
             # The last peers to be reached forward too; their copies are ignored.
-            parent = {c: p for known in levels for p, c in known}
-            last = {c for _, c in levels[-1]} if levels else set()
-            self._retransmit_until_delivered(
-                kind,
-                [
-                    (i, j)
-                    for i in sorted(last)
-                    for j in self._neighbours[i]
-                    if j != parent[i]
-                ],
-                payload_bytes,
-            )
+            self._flood(source, kind, payload_bytes, [*levels, []])
+            return len(levels)
+        for edges in levels:
+            self._retransmit_until_delivered(kind, edges, payload_bytes)
         return len(levels)
 
     def notify(
@@ -225,10 +206,20 @@ class Transport:
         levels = self._tree_levels(source)
         if hops is None or hops >= len(levels):
             self.broadcast(source, kind, payload_bytes, "flood")
-            return
+        else:
+            self._flood(source, kind, payload_bytes, levels[:hops])
+
+    def _flood(
+        self,
+        source: int,
+        kind: str,
+        payload_bytes: int,
+        levels: list[list[tuple[int, int]]],
+    ) -> None:
+        """Let each level of a tree forward to all neighbours but its parent."""
         parent: dict[int, int] = {}
         senders = {source}
-        for edges in levels[:hops]:
+        for edges in levels:
             ways = [
                 (i, j)
                 for i in sorted(senders)
