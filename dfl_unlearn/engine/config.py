@@ -29,10 +29,7 @@ from dfl_unlearn.engine.rounds.optimizer_options import (
     check_optimizer,
     normalize_optimizer_name,
 )
-from dfl_unlearn.engine.trainers.interface import (
-    PrivateSteps,
-    Trainer,
-)
+from dfl_unlearn.engine.trainers.interface import PrivateSteps, Trainer, trainer_remedy
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.graph import TopologySchedule
@@ -359,7 +356,9 @@ class SimulationConfig:
             listed = ListedNetworks.of(self.schedule, self.rounds)
             object.__setattr__(self, "schedule", listed)
         validate.integer(seed=self.seed, at_least=0, at_most=2**63 - 1)
-        validate.of_type(Trainer, why="e.g. DSgd(form='atc')", trainer=self.trainer)
+        validate.of_type(
+            Trainer, why=trainer_remedy(self.trainer), trainer=self.trainer
+        )
         validate.of_type(LocalSteps, local=self.local)
         validate.one_of(
             ("uniform", "size", "updates"), peer_weighting=self.peer_weighting

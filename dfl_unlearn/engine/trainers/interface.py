@@ -209,6 +209,15 @@ class Trainer(Protocol):
         ...
 
 
+def trainer_remedy(given: object) -> str:
+    """Return advice for an object that is not a ``Trainer``: what it lacks."""
+    members = [name for name in vars(Trainer) if not name.startswith("_")]
+    missing = [name for name in members if not hasattr(given, name)]
+    return (
+        "e.g. DSgd(form='atc')" if missing == members else f"add {', '.join(missing)}"
+    )
+
+
 def optional_method(trainer: Trainer, name: str) -> Callable[..., Any] | None:
     """Return an optional trainer method; None if it is absent or not callable."""
     found = getattr(trainer, name, None)
