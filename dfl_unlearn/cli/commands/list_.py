@@ -40,7 +40,7 @@ def list_(
         bool,
         typer.Option(
             "--verbose",
-            help="Also safe_repr each entry's settings and where it is defined.",
+            help="Also show each entry's settings and where it is defined.",
         ),
     ] = False,
     as_json: AsJson = False,
@@ -52,11 +52,13 @@ def list_(
         raise InvalidArgumentError(
             f"KIND: must be one of {', '.join(KINDS)}, got {safe_repr(kind)}"
         )
-    found = {k: describe_entries(load_registry(k)) for k in ([kind] if kind else KINDS)}
+    # Baselines are accepted wherever a protocol is.
+    kinds = (kind, "baselines") if kind == "protocols" else (kind,) if kind else KINDS
+    listed = {k: describe_entries(load_registry(k)) for k in kinds}
     if common.as_json:
-        print_even_if_quiet(json_text(found))
+        print_even_if_quiet(json_text(listed))
         return
-    for title, entries in found.items():
+    for title, entries in listed.items():
         print_even_if_quiet(
             f"{title}:" if kind is None else f"{title} ({len(entries)})"
         )
@@ -181,11 +183,11 @@ def _trainer_capabilities(registry: "Registry[Any]", name: str) -> dict[str, Any
         config = SimulationConfig(trainer=registry.build(name))
     except DflUnlearnError:  # it cannot be built with default settings
         return {}
-    found = incompatibility_reasons(config)
+    reasons = incompatibility_reasons(config)
     return {
         "influence": supported_influence_modes(config),
-        "served_by": [protocol for protocol, why in found.items() if not why],
-        "refused_by": {protocol: why for protocol, why in found.items() if why},
+        "served_by": [protocol for protocol, why in reasons.items() if not why],
+        "refused_by": {protocol: why for protocol, why in reasons.items() if why},
     }
 
 
