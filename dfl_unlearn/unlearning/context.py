@@ -40,10 +40,10 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.declared_reads import WatchedRun, without_older_state
+from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.local_peer import LocalPeer, Part
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
-    check_round_counts,
     check_trainer_resumable,
     continue_training_and_log,
     restore_unreached_models,

@@ -43,7 +43,6 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
-    InvalidPrivacyParameterError,
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
@@ -71,8 +70,12 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+from dfl_unlearn.unlearning.hyperparameter_checks import (
+    check_choices,
+    check_epsilon_and_delta,
     check_round_counts,
+)
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
 )
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import check_learning_rate
@@ -129,16 +132,9 @@ class FineTune(SupportAttributes):
         """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         check_round_counts(rounds=self.rounds, at_least=1)
-        if self.epsilon is not None:
-            validate.number(
-                epsilon=self.epsilon, above=0, error=InvalidPrivacyParameterError
-            )
-        validate.number(
-            delta=self.delta, above=0, below=1, error=InvalidPrivacyParameterError
-        )
+        check_epsilon_and_delta(1 if self.epsilon is None else self.epsilon, self.delta)
         validate.number(residual_cap=self.residual_cap, above=0, error=wrong)
-        validate.one_of(("independent",), noise_placement=self.noise_placement)
-        validate.of_type(bool, disclose_m=self.disclose_m)
+        check_choices(self, FineTune)
         check_learning_rate(self.learning_rate)
 
     def check_training(self, config: SimulationConfig) -> None:

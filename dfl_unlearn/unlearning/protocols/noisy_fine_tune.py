@@ -48,8 +48,12 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
+from dfl_unlearn.unlearning.hyperparameter_checks import (
+    check_choices,
+    check_epsilon_and_delta,
     check_round_counts,
+)
+from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
 )
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
@@ -114,15 +118,10 @@ class NoisyFineTune(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         wrong, private = InvalidHyperparameterError, InvalidPrivacyParameterError
-        validate.number(epsilon=self.epsilon, above=0, error=private)
-        validate.number(delta=self.delta, above=0, below=1, error=private)
+        check_epsilon_and_delta(self.epsilon, self.delta)
         if self.rounds is not None:
             check_round_counts(rounds=self.rounds)
-        validate.one_of(("fresh", "retrained"), reference=self.reference)
-        validate.one_of(
-            ("one_source", "every_peer"), noise_placement=self.noise_placement
-        )
-        validate.of_type(bool, disclose_m=self.disclose_m)
+        check_choices(self, NoisyFineTune)
         if self.noise_std != "init":
             validate.number(noise_std=self.noise_std, above=0, error=private)
         if self.radius is not None:

@@ -6,13 +6,10 @@ the request.
 """
 
 from dataclasses import replace
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from dfl_unlearn._core import validate
-from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend_inputs import EngineSetup
@@ -30,7 +27,7 @@ from dfl_unlearn.engine.training.privacy_spending import (
     rng_after_request,
     spend_training_privacy_budget,
 )
-from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain
 from dfl_unlearn.simulation.training_cache.retrained_references import retrain_cached
@@ -43,12 +40,6 @@ from dfl_unlearn.unlearning.requests.recovery_message_log import (
     log_cost_without_training,
     retain_set_engine_setup,
 )
-
-
-def check_round_counts(*, at_least: int = 0, **named: Any) -> None:
-    """Validate hyperparameters that are numbers of rounds."""
-    wrong = InvalidHyperparameterError
-    validate.integer(at_least=at_least, at_most=MAX_ROUNDS, error=wrong, **named)
 
 
 def check_trainer_resumable(config: SimulationConfig, what: str) -> None:

@@ -33,6 +33,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.state_reconstruction import Replay
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
+from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     LocalRounds,
     check_config_replayable,
@@ -41,7 +42,6 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     replayed_updates,
     weight_ratios_after_request,
 )
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 

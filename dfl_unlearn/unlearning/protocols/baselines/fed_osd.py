@@ -37,6 +37,7 @@ from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestErr
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
+from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
     check_classifier,
@@ -53,7 +54,6 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     mix_local_models,
 )
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
     restart_lr_schedule,
     with_learning_rate,

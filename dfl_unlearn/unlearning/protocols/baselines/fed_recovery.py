@@ -31,6 +31,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
+from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     STORED_STEPS,
     check_config_replayable,
@@ -39,7 +40,6 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     replayed_updates,
     weight_ratios_after_request,
 )
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 

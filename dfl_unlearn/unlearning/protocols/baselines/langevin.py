@@ -38,12 +38,12 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines, label_of
+from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip_certificate import (
     check_group_privacy_applies,
     dp_training_assumptions,
     group_rdp_curve,
 )
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _LEAST_EPSILON = 1e-6  # 0 would be mistaken for exact retraining

@@ -32,11 +32,11 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
+from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     check_classifier,
     check_one_model,
 )
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _UNTRAINED = 10

@@ -13,8 +13,8 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, label_of
+from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
-    check_round_counts,
     check_trainer_resumable,
 )
 from dfl_unlearn.unlearning.support import SupportAttributes

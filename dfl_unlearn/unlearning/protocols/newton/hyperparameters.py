@@ -1,7 +1,7 @@
 """Hyperparameters of Newton/Fisher and their validation."""
 
 from dataclasses import dataclass
-from typing import Literal, get_args
+from typing import Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
@@ -10,7 +10,11 @@ from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
 from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
-from dfl_unlearn.unlearning.requests.adoption_and_recovery import check_round_counts
+from dfl_unlearn.unlearning.hyperparameter_checks import (
+    check_choices,
+    check_epsilon_and_delta,
+    check_round_counts,
+)
 
 Target = Literal["consensus", "dsgd_fixed_point"]
 NewtonScope = Literal["joint", "release", "view", "view_joint"]
@@ -149,25 +153,8 @@ class NewtonFields(UnlearningProtocol):
     def __post_init__(self) -> None:
         """Validate the hyperparameters individually and in combination."""
         wrong = InvalidHyperparameterError
-        validate.number(
-            epsilon=self.epsilon, above=0, error=InvalidPrivacyParameterError
-        )
-        validate.number(
-            delta=self.delta, above=0, below=1, error=InvalidPrivacyParameterError
-        )
-        for name, kind in (
-            ("scope", NewtonScope),
-            ("target", Target),
-            ("curvature", Curvature),
-            ("influence_weights", InfluenceWeights),
-            ("calibration", NoiseCalibration),
-            ("state_policy", StatePolicy),
-            ("noise_placement", NoisePlacement),
-            ("dissemination", Dissemination),
-            ("noise_mode", NoiseMode),
-            ("solver", Solver),
-        ):
-            validate.one_of(get_args(kind), **{name: getattr(self, name)})
+        check_epsilon_and_delta(self.epsilon, self.delta)
+        check_choices(self, NewtonFields)
         validate.number(damping=self.damping, at_least=0, error=wrong)
         if self.sparsify is not None:
             validate.number(sparsify=self.sparsify, above=0, at_most=1, error=wrong)
@@ -181,13 +168,6 @@ class NewtonFields(UnlearningProtocol):
         if self.align_to is not None:
             validate.number(align_to=self.align_to, above=0, error=wrong)
         validate.number(residual_cap=self.residual_cap, above=0, error=wrong)
-        validate.of_type(
-            bool,
-            assume_stationary=self.assume_stationary,
-            assume_secure_aggregation=self.assume_secure_aggregation,
-            convex_head=self.convex_head,
-            disclose_m=self.disclose_m,
-        )
         check_round_counts(recovery_rounds=self.recovery_rounds)
         _reject_contradictory_settings(self)
 

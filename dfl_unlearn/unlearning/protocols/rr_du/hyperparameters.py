@@ -1,18 +1,19 @@
 """Hyperparameters of randomized-restart decentralized unlearning (RR-DU)."""
 
 from dataclasses import dataclass
-from typing import Literal, get_args
+from typing import Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.bounds.network_dp import CYFFERS_KAPPA
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.transport import Dissemination
-from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
+from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
-from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
-    ALIGNMENTS,
-    Alignment,
+from dfl_unlearn.unlearning.hyperparameter_checks import (
+    check_choices,
+    check_epsilon_and_delta,
 )
+from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import Alignment
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import NaturalVisit
 
 
@@ -131,25 +132,8 @@ class RrDuFields(UnlearningProtocol):
     def __post_init__(self) -> None:
         """Validate the hyperparameters individually and in combination."""
         wrong = InvalidHyperparameterError
-        private = InvalidPrivacyParameterError
-        validate.number(epsilon=self.epsilon, above=0, error=private)
-        validate.number(delta=self.delta, above=0, below=1, error=private)
-        validate.one_of(("view_joint",), scope=self.scope)
-        validate.one_of(("retrain", "transcript"), certify=self.certify)
-        validate.one_of(("auto", "uniform", "mh"), walk=self.walk)
-        validate.one_of(("exclude", "relay", "noisy"), natural_visit=self.natural_visit)
-        validate.one_of(
-            ("auto", "none", "importance"), visit_correction=self.visit_correction
-        )
-        validate.one_of(ALIGNMENTS, alignment=self.alignment)
-        validate.one_of(("sgd", "adam"), optimizer=self.optimizer)
-        validate.one_of(("proven", "assumed"), delta0=self.delta0)
-        validate.one_of(("derived", "lamri_view"), calibration=self.calibration)
-        validate.one_of(get_args(Dissemination), dissemination=self.dissemination)
-        validate.one_of(get_args(NoiseMode), noise_mode=self.noise_mode)
-        validate.one_of(("fitted", "plain"), relearning=self.relearning)
-        validate.one_of(("gradient", "step"), noise_enters=self.noise_enters)
-        validate.of_type(bool, disclose_m=self.disclose_m)
+        check_epsilon_and_delta(self.epsilon, self.delta)
+        check_choices(self, RrDuFields)
         if self.restart_probability is not None:
             validate.number(
                 restart_probability=self.restart_probability,
