@@ -55,6 +55,7 @@ from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
     Rate,
     check_learning_rate,
     restart_lr_schedule,
+    with_learning_rate,
 )
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 from dfl_unlearn.unlearning.support import support_of
@@ -193,13 +194,9 @@ class ProtocolContext:
         self._check_rounds(rounds)
         check_learning_rate(learning_rate, self._run.config)
         run = replace(self._run, state=self.state)
+        run = with_learning_rate(run, rounds, learning_rate) if rounds else run
         self._state, gradients = continue_training_and_log(
-            run,
-            self._retain,
-            run.state,
-            rounds,
-            self.transport,
-            rate=learning_rate if rounds else "last",
+            run, self._retain, run.state, rounds, self.transport, "training"
         )
         self.count(rounds=rounds, sample_gradients=gradients)
 

@@ -32,10 +32,6 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain
 from dfl_unlearn.simulation.training_cache.retrained_references import retrain_cached
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
-from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
-    Rate,
-    with_learning_rate,
-)
 from dfl_unlearn.unlearning.requests.recovery_message_log import (
     log_cost_without_training,
     retain_set_engine_setup,
@@ -68,7 +64,7 @@ def run_recovery_rounds(
     released = PeerState(params=rows, round=run.state.round)
     if not isinstance(transport, FaultyTransport):
         return continue_training_and_log(
-            run, data, released, rounds, transport, kind="recovery"
+            run, data, released, rounds, transport, "recovery"
         )
     # No old model enters these rounds, not even that of an absent peer: a trainer would
     # initialize that peer's tracker or public copy from it and send those later.
@@ -101,14 +97,10 @@ def continue_training_and_log(
     state: PeerState,
     rounds: int,
     transport: Transport,
-    *,
-    kind: str = "training",
-    rate: Rate = "last",
+    kind: str,
 ) -> tuple[PeerState, int]:
     """Run ``continue_training`` without faults and log its messages."""
-    trained, _ = continue_training(
-        with_learning_rate(run, rounds, rate), data, state, rounds
-    )
+    trained, _ = continue_training(run, data, state, rounds)
     setup = retain_set_engine_setup(run, data)
     return trained, log_cost_without_training(
         setup, state, rounds, transport, kind=kind

@@ -44,6 +44,7 @@ class _LocalModelsVariant(MeanModelVariant):
     """Peer i adds a_i times the correction, a_i being its influence weight."""
 
     cap_share = 0.1  # the rest covers the peers' distance from their mean
+    number_bytes = FLOAT_BYTES
     distance_includes = "; this includes the disagreement between the peers' models"
 
     @property
@@ -119,10 +120,6 @@ class _LocalModelsVariant(MeanModelVariant):
             distance += self.norm_for_residual_cap(rows - mean.rows)
             transport.all_reduce("largest distance", FLOAT_BYTES, request.requester)
         return replace(mean, rows=rows, weights=weights, distance=distance)
-
-    def bytes_per_number(self, run: TrainedRun) -> int:
-        """Return 8: a correction is sent in float64."""
-        return FLOAT_BYTES
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Describe how the bound on the distance was measured."""

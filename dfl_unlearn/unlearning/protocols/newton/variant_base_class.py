@@ -87,6 +87,7 @@ class NewtonVariant(ABC):
         target: Short name of the reference for the corrected models.
         target_in_full: Its full name, for the certificate's notes.
         sent: Name of the broadcast vector in the message log.
+        number_bytes: Bytes of each of its numbers; None for the run's dtype.
         held: Name of a peer's copy of it in the certificate.
         distance_includes: Remark on the distance, appended to error messages.
     """
@@ -95,6 +96,7 @@ class NewtonVariant(ABC):
     target = "minimizer"
     target_in_full = "minimizer on the retain set"
     sent = "noised model"
+    number_bytes: int | None = None
     held = "the noised model"
     distance_includes = ""
 
@@ -104,8 +106,7 @@ class NewtonVariant(ABC):
 
     # The correction.
 
-    @abstractmethod
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:  # noqa: B027
         """Reject a run that this variant cannot correct."""
 
     @abstractmethod
@@ -166,12 +167,8 @@ class NewtonVariant(ABC):
     ) -> Tensor:
         """Broadcast the release; return every peer's model, ``(N, P)`` float64."""
         source, how = peers.request.requester, self.protocol.dissemination
-        nbytes = len(noised) * self.bytes_per_number(peers.run)
+        nbytes = len(noised) * (self.number_bytes or peers.run.config.item_size)
         return peers.broadcast(source, noised, self.sent, how=how, nbytes=nbytes)
-
-    def bytes_per_number(self, run: TrainedRun) -> int:
-        """Return the bytes per transmitted number."""
-        return run.state.params.element_size()
 
     # The certificate text.
 

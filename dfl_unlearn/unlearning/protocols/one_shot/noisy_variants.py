@@ -76,9 +76,6 @@ class StoredStatisticsVariant(NewtonVariant):
         self.statistics = statistics
         self._exposure = statistics_exposure(run, request, self.contents)
 
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Do nothing; ``OneShotNewton.check`` validates the run."""
-
     @abstractmethod
     def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
         """Reduce the statistics at the requester; ``correct`` then takes the step."""
