@@ -80,7 +80,13 @@ class RequesterAloneVariant(NewtonVariant):
 
     def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
         """Correct without communication and without other peers' samples."""
-        return _correct_from_owner_data_only(peers)
+        run, owners, requester = peers.run, peers.request.peers, peers.request.requester
+        correction = correct_from_owner_data_only(run, peers.request)
+        iterations = len(correction.solver_residuals)
+        products = {requester: iterations * int(peers.retain.retained[requester])}
+        peers.compute({i: int(run.data.retained[i]) for i in owners}, hvps=products)
+        peers.count(solver_iterations=iterations)
+        return correction
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return the bound left by half of the removed gradient."""
@@ -135,12 +141,11 @@ class RequesterAloneVariant(NewtonVariant):
         )
 
 
-def _correct_from_owner_data_only(peers: ProtocolContext) -> Correction:
+def correct_from_owner_data_only(run: TrainedRun, request: ForgetRequest) -> Correction:
     """Correct the common model from the owners' local information only.
 
     The result's distance is the smallest bound that the owners can verify locally.
     """
-    run, request = peers.run, peers.request
     model, data, record = run.model, run.data, run.record
     assert record is not None
     theta = run.state.mean()
@@ -161,9 +166,6 @@ def _correct_from_owner_data_only(peers: ProtocolContext) -> Correction:
         room = _uncorrected_bound(
             removal, parts, room, float(decay.norm()), request, data.owner
         )
-    products = {request.requester: len(step.residuals) * step.rows}
-    peers.compute({i: int(data.retained[i]) for i in request.peers}, hvps=products)
-    peers.count(solver_iterations=len(step.residuals))
     n, total = run.topology.n, torch.stack([own, *others]).sum(0)
     return Correction(
         rows=(theta + step.move).expand(n, -1),
@@ -184,7 +186,6 @@ class _LocalStep:
     move: Tensor
     error: float
     residuals: tuple[float, ...]
-    rows: int
 
 
 def _local_newton_step(
@@ -204,9 +205,7 @@ def _local_newton_step(
         else 0.0
     )
     if share == 0:
-        return _LocalStep(
-            move=-own / (2 * model.l2), error=size / 2, residuals=(), rows=0
-        )
+        return _LocalStep(move=-own / (2 * model.l2), error=size / 2, residuals=())
     weights = objective_sample_weights(data, run.config.peer_weighting)
     objective = Objective(
         model=model,
@@ -224,7 +223,6 @@ def _local_newton_step(
         move=-solved.x / 2,
         error=(math.sqrt(model.l2 * energy) + left) / 2,
         residuals=solved.residuals,
-        rows=objective.rows,
     )
 
 
