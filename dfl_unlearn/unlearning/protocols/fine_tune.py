@@ -256,18 +256,14 @@ def _release(protocol: FineTune, run: TrainedRun, peers: ProtocolContext) -> Out
     rows = peers.release(state.params.double(), certificate)
     peers.adopt(rows)
     root_n, size = math.sqrt(state.n), run.model.size
-    predicted: dict[str, float | str] = (
-        {}
-        if descent.predicted is None
-        else {"descent_to_delete_bound": descent.predicted}
-    )
+    predicted = {"descent_to_delete_bound": descent.predicted}
     return peers.outcome(
         evidence=Evidence.of(
             "fine-tune", request.request_id, assumptions, descent.evidence_note
         ),
         trace={"residual": np.array([descent.start, descent.end])},
         info={
-            **predicted,
+            **({} if descent.predicted is None else predicted),
             "distance_bound": descent.distance,
             "noise_norm": float((rows - state.params).norm()) / root_n,
             "model_norm": float(state.params.double().norm()) / root_n,

@@ -190,18 +190,14 @@ class NoisyFineTune(SupportAttributes):
         if isinstance(run.config.trainer, EventTrainer):  # events count from round 0
             peers.state = reset_trainer_state(peers.state, run.config)
         share = ball.radius / (ball.release.noise_std * math.sqrt(size))
-        return peers.outcome(
-            info={
-                "kept_share": share,
-                "noise_norm": float(
-                    (ball.unit * (noised - clipped)).norm(dim=1).mean()
-                ),
-                "model_norm": float(
-                    (ball.centre + ball.unit * clipped).norm(dim=1).mean()
-                ),
-                **({"note_restart": _RESTART} if share < 0.5 else {}),
-            },
-        )
+        noise, model = ball.unit * (noised - clipped), ball.centre + ball.unit * clipped
+        info = {
+            "kept_share": share,
+            "noise_norm": float(noise.norm(dim=1).mean()),
+            "model_norm": float(model.norm(dim=1).mean()),
+        }
+        note = {"note_restart": _RESTART} if share < 0.5 else {}
+        return peers.outcome(info=info | note)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -7,7 +7,6 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
@@ -19,7 +18,6 @@ from dfl_unlearn.unlearning.requests.participants_under_churn import (
     announce_retraining,
     membership_assumptions,
 )
-from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -103,18 +101,16 @@ class Retrain(SupportAttributes):
         peers.state = retrained.state
         peers.count(rounds=run.config.rounds, sample_gradients=gradients)
         return peers.outcome(
-            certificate=retraining_certificate(run, request, peers.transport),
+            certificate=_certificate(run, peers),
             reference=retrained if self.coupled else None,
         )
 
 
-def retraining_certificate(
-    run: TrainedRun, request: ForgetRequest, transport: Transport
-) -> Certificate:
+def _certificate(run: TrainedRun, peers: ProtocolContext) -> Certificate:
     """Return the certificate of retraining from scratch."""
     return certify_exact(
         run,
-        request,
+        peers.request,
         method="retrain",
         assumptions=(
             Assumption(
@@ -124,8 +120,8 @@ def retraining_certificate(
                 note="restarted from the initial parameters; the forgotten samples "
                 "have weight 0 in every step",
             ),
-            *without_departing_peer(run, request).conditions(request, steps=False),
-            *membership_assumptions(run, transport),
+            *peers.run.conditions(peers.request, steps=False),
+            *membership_assumptions(run, peers.transport),
         ),
         notes=(
             "the forgotten samples' positions in the batches stay empty: their "

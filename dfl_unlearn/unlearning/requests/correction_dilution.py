@@ -98,17 +98,12 @@ def carry_round(
     *,
     state: PeerState | None = None,
 ) -> None:
-    """Log the messages of one round of ``gossip_once`` on the retain set ``data``.
-
-    ``state`` is the starting state; None uses the run's.
-    """
-    payload = run.model.size * run.state.params.element_size()
+    """Log one round of ``gossip_once`` from ``state``; None is the run's."""
     if after == "mix":
-        transport.exchange("model", payload)
+        transport.exchange("model", run.state.params[0].nbytes)
     else:
-        log_cost_without_training(
-            retain_set_engine_setup(run, data), state or run.state, 1, transport
-        )
+        setup = retain_set_engine_setup(run, data)
+        log_cost_without_training(setup, state or run.state, 1, transport)
 
 
 @torch.no_grad()

@@ -7,7 +7,6 @@ import torch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
-from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
@@ -15,6 +14,7 @@ from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
     correction_weights,
 )
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     format_peers,
     scaled_broadcast_notes,
@@ -61,17 +61,9 @@ class DeltaVariant(RequesterVariant):
         used = personalized_params(run.state.params, run.personal)
         changes = {peer: params[peer] - used[peer] for peer in request.peers}
         params[list(changes)] = used[list(changes)]
-        objective = network_objective(
-            run.model, run.data.without(request), run.config.peer_weighting
-        )
-        weights = correction_weights(
-            protocol.influence_weights,
-            run,
-            request,
-            objective,
-            run.state.params.double().mean(0),
-            rng,
-        )
+        objective = network_objective(run, start.peers.retain)
+        kind, mean = protocol.influence_weights, run.state.params.double().mean(0)
+        weights = correction_weights(kind, run, request, objective, mean, rng)
         how = protocol.dissemination
         start.notes = (
             "the change, which depends on the forget set, was sent to every peer "

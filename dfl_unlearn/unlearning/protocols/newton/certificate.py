@@ -64,11 +64,24 @@ def state_guarantee(
         *secure_noise_assumptions(plan.release, plan.coordinates, of="the release"),
         *membership_assumptions(run, peers.transport),
     ]
-    notes = bound_evidence_notes(prior, correction, run, missed=bound == "none")
+    notes, norms = [prior.sentence], correction.residuals
+    if bound == "none" and correction.distance < math.inf:
+        notes.append(
+            "bound on the distance after the correction, above the cap: "
+            f"{correction.distance:.6g}"
+        )
+    if correction.move is not None and correction.summed:
+        first, last = norms[0] / run.model.l2, norms[-1] / run.model.l2
+        notes.append(
+            f"|grad F-| / lambda was {first:.7g} at the mean model before the "
+            f"correction and {last:.6g} after it, both measured by all-reduce"
+        )
     return Statement(
         certificate=_certificate(variant, peers, assumptions, plan, bound),
         plan=plan,
-        evidence=Evidence.of(variant.method, request.request_id, assumptions, notes),
+        evidence=Evidence.of(
+            variant.method, request.request_id, assumptions, (*notes,)
+        ),
         prior=prior,
     )
 
@@ -227,25 +240,4 @@ def _certificate(
         ),
         covers=("head",) if protocol.convex_head else ("all",),
         adaptive=is_adaptive_not_covered_by_dp(request, assumptions),
-    )
-
-
-def bound_evidence_notes(
-    prior: PriorBound, correction: Correction, run: TrainedRun, *, missed: bool
-) -> tuple[str, ...]:
-    """Return the evidence notes on the bounds before and after the correction."""
-    notes = [prior.sentence]
-    if missed and correction.distance < math.inf:
-        notes.append(
-            "bound on the distance after the correction, above the cap: "
-            f"{correction.distance:.6g}"
-        )
-    if correction.move is None or not correction.summed:
-        return tuple(notes)
-    first, last = correction.residuals[0], correction.residuals[-1]
-    return (
-        *notes,
-        f"|grad F-| / lambda was {first / run.model.l2:.7g} at the mean model before "
-        f"the correction and {last / run.model.l2:.6g} after it, both measured by "
-        "all-reduce",
     )
