@@ -19,23 +19,10 @@ class Shrink:
     rounds: int = 10
 
     def unlearn(self, run, request, rng):
-        params = self.keep * run.state.params
-        shrunk = dfl.PeerState(params=params, round=run.state.round)
-        kept = run.data.without(request)
-        state, gradients = dfl.continue_training(run, kept, shrunk, self.rounds)
-        transport = run.transport()  # counts what peers send
-        for _ in range(self.rounds):
-            transport.exchange("recovery", state.params[0].nbytes)
-        return dfl.Outcome(
-            run=run,
-            request=request,
-            protocol=self,
-            state=state,
-            certificate=None,  # no guarantee
-            cost=dfl.Cost(rounds=self.rounds, sample_gradients=gradients),
-            ledger=run.ledger,
-            messages=transport.log,
-        )
+        peers = dfl.ProtocolContext(self, run, request)
+        peers.adopt(self.keep * peers.models)
+        peers.train(self.rounds)
+        return peers.outcome()
 
 
 # %%
