@@ -32,6 +32,7 @@ from dfl_unlearn.errors import (
     SensitivityUnprovenError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     certify_gaussian,
@@ -178,11 +179,11 @@ class ProtocolContext:
         )
         self._is_local = True
         try:
-            with local._training():
+            with use_as_global_rng(rng.torch("dropout"), state.params.device):
                 yield local
         finally:
             self._is_local = False
-        model, gradients = local._result()
+        model, gradients = local.result()
         self.compute({index: gradients})
         if not model.equal(state.params[index]):
             self._state = PeerState(params=state.params.clone(), round=state.round)

@@ -1,12 +1,13 @@
 """One peer's model and samples, as a PyTorch module and batches."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import dropout
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
@@ -14,11 +15,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.explicit_generator_dropout import (
-    Dropout,
-    dropout_enabled,
-    training_mode_if_dropout,
-)
+from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
 from dfl_unlearn.models.modules.output_to_logits import extract_logits
 from dfl_unlearn.models.standalone_module import standalone_module
 from dfl_unlearn.rng import RngTree
@@ -51,7 +48,7 @@ class LocalPeer:
                 "the gradients with compute()"
             )
         self._run, self._request, self._peer = run, request, peer
-        self._params, self._rng, self._on_read = params, rng, on_read
+        self._params, self._on_read = params, on_read
         self._order = rng.numpy("method", who=peer)
         self._differentiated = self._drawn = 0
         self.module: nn.Module = standalone_module(run.model, params)
@@ -65,9 +62,13 @@ class LocalPeer:
                 outputs.register_hook(count)
 
         self.module.register_forward_hook(count_backward_pass)
-        for layer in self.module.modules():
-            if isinstance(layer, Dropout):  # the zoo's layer would ignore eval()
-                layer.register_forward_hook(lambda m, x, y: y if m.training else x[0])
+        for layer in self.module.train().modules():
+            if isinstance(layer, Dropout):  # the zoo's layer acts only in the engine
+                layer.register_forward_hook(
+                    lambda m, _, y: dropout(y, m.rate, m.training)
+                )
+            if isinstance(layer, _BatchNorm) and not run.model.statistics:
+                layer.eval()  # it is frozen
 
     def batches(
         self, part: Part, batch_size: int | None = None
@@ -107,19 +108,7 @@ class LocalPeer:
             labels = labels.to(dtype) if labels.is_floating_point() else labels
             yield as_float_inputs(data.store.inputs[index], dtype), labels
 
-    @contextmanager
-    def _training(self) -> Iterator[None]:
-        """Enter training mode, with torch's random numbers from the run's streams."""
-        of_torch, of_zoo = (self._rng.torch("dropout", draw=k) for k in (0, 1))
-        device, statistics = self._params.device, bool(self._run.model.statistics)
-        with (
-            dropout_enabled(of_torch),
-            training_mode_if_dropout(self.module, device, statistics=statistics),
-            dropout_enabled(of_zoo),
-        ):
-            yield
-
-    def _result(self) -> tuple[Tensor, int]:
+    def result(self) -> tuple[Tensor, int]:
         """Return the flat vector, ``(P,)``, and the number of per-sample gradients."""
         model, params = self._run.model, self._params.clone()
         named = model.named(params)
