@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache
 from typing import Literal, get_args, get_origin, get_type_hints
 
+from sequences.custom_protocols import CUSTOM
 from sequences.settings import REQUESTS, request_on, samples
 
 from dfl_unlearn import (
@@ -145,6 +146,7 @@ def local_protocols():
 def requests():
     """Return every option with samples, and every protocol with every kind."""
     protocols = [*local_protocols()]
+    protocols += [(name, "", kind()) for name, kind in CUSTOM.items()]
     for name, protocol in shortened(unlearners):
         protocols.append((name, "", protocol))
         protocols += [(name, *variant) for variant in variants(protocol)]

@@ -8,6 +8,7 @@ import warnings
 
 import pytest
 from sequences.checks import Checker
+from sequences.custom_protocols import CUSTOM, register
 from sequences.enumeration import sequences
 from sequences.events import STEPS, requests
 from sequences.settings import SETTINGS
@@ -23,6 +24,11 @@ def tiny_trainings_may_warn():
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         yield
+
+
+@pytest.fixture(autouse=True)
+def custom_protocols_take_part(monkeypatch):
+    register(monkeypatch)
 
 
 def plain(family):
@@ -64,8 +70,23 @@ def test_every_registered_protocol_and_claiming_method_takes_part():
 
     claiming = {name for name in own(methods) if hasattr(methods.get(name), "claim")}
     expected = own(unlearners) | {f"at-peer.{name}" for name in claiming}
-    assert {each.family for each in requests()} == expected
-    assert all(each.protocol.reads for each in requests())
+    assert {each.family for each in requests()} == expected | set(CUSTOM)
+    assert all(each.family in CUSTOM or each.protocol.reads for each in requests())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("setting", ["full batches", "private, clipped hard"])
+def test_protocols_on_the_context_keep_guarantees_true(setting, tmp_path):
+    checker = Checker(Player(setting, tmp_path))
+    secret = next(r for r in requests() if r.options == "state_policy=secret_state")
+    for first in (secret, plain("clip-and-train")):
+        for later in (*map(plain, CUSTOM), "commit"):
+            assert checker.check((first, later))
+            claim = checker.player.after((first, later)).run.certificates[0]
+            assert claim.status == "certified"
+    for name in CUSTOM:
+        assert checker.check((plain(name),))
+    assert checker.faults == []
 
 
 def test_a_certificate_that_is_never_lowered_is_found(tmp_path, monkeypatch):

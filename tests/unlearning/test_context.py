@@ -1,0 +1,420 @@
+"""A ProtocolContext counts what a protocol does, or rejects it."""
+
+import ast
+import json
+import math
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import pytest
+import torch
+from sequences.custom_protocols import (
+    CUSTOM,
+    AscendAndGossip,
+    ClipAndTrain,
+    JustTrain,
+    register,
+)
+from sequences.settings import CLASSES, WIDTH, dataset, samples, trained
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import dfl_unlearn as dfl
+from dfl_unlearn import (
+    FineTune,
+    FlatModel,
+    ForgetRequest,
+    LocalSteps,
+    NewtonFisher,
+    ProtocolContext,
+    ProtocolSupport,
+    SimulationConfig,
+    simulate,
+    trainers,
+    unlearn,
+)
+from dfl_unlearn.cli.commands.list_ import list_
+from dfl_unlearn.engine.personal_state import UNNOISED
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    InvalidTypeError,
+    SensitivityUnprovenError,
+    UnsupportedModelError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
+from dfl_unlearn.unlearning.contracts import unlearners
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+REQUEST, LATER = ForgetRequest.samples(1, [0, 1, 2]), ForgetRequest.samples(2, [0])
+CERTIFIED = {"epsilon": 1.0, "delta": 1e-5, "sensitivity": 1.0, "reference": "0"}
+SCRIPT = []
+
+
+@dataclass(frozen=True)
+class Scripted:
+    """Calls ``SCRIPT[0](peers, run)``."""
+
+    extra: object = field(default=None, repr=False)
+
+    def unlearn(self, run, request, rng):
+        peers = ProtocolContext(self, run, request)
+        return SCRIPT[0](peers, run) or peers.outcome()
+
+
+@pytest.fixture(autouse=True)
+def registered(monkeypatch):
+    register(monkeypatch, CUSTOM | {"scripted": Scripted})
+
+
+@pytest.fixture(scope="module")
+def run():
+    return trained("mini-batches")
+
+
+def scripted(run, script, request=REQUEST, **fields):
+    SCRIPT[:] = [script]
+    return unlearn(run, request, Scripted(**fields))
+
+
+def context(run, request=REQUEST):
+    return ProtocolContext(
+        Scripted(), run, run.resolved(replace(request, request_id="r0"))
+    )
+
+
+def train(model="logistic", topology="ring", **settings):
+    config = SimulationConfig(**{"rounds": 3} | settings)
+    return simulate(topology, dataset(samples(4)), model, config)
+
+
+def with_layer(layer):
+    layers = nn.Linear(WIDTH, 8), layer, nn.Linear(8, CLASSES)
+    model = FlatModel.from_module(
+        nn.Sequential(*layers), "cross-entropy", start="fresh"
+    )
+    return train(model)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [name for name in trainers if name != "least-squares"])
+def test_training_alone_has_the_models_and_costs_of_fine_tune(name, monkeypatch):
+    # Private noise is keyed by the attempt, and so by the protocol's name.
+    monkeypatch.setattr(
+        "dfl_unlearn.unlearning.attempt_identity.protocol_settings_json", lambda _: ""
+    )
+    run = train(trainer=trainers.build(name), local=LocalSteps(lr_schedule="cosine"))
+    own, built_in = (
+        unlearn(run, REQUEST, kind(rounds=10)) for kind in (JustTrain, FineTune)
+    )
+    assert own.state.params.equal(built_in.state.params)
+    assert replace(own.cost, wall_seconds=0) == replace(built_in.cost, wall_seconds=0)
+    assert own.cost.payload_bytes > 0
+    assert own.notes == built_in.notes
+
+
+def test_training_bytes_are_those_of_the_trainer():
+    run = train(trainer=dfl.ChocoSgd())
+    assert (
+        unlearn(run, REQUEST, JustTrain(rounds=3)).cost.payload_bytes
+        == run.traffic().bytes[-1]
+    )
+
+
+def test_a_learning_rate_applies_to_its_rounds():
+    run = train(local=LocalSteps(learning_rate=0.1))
+    faster = run.replaced(
+        config=replace(run.config, local=LocalSteps(learning_rate=0.4))
+    )
+    own = scripted(run, lambda peers, _: peers.train(2, 0.4))
+    expected, _ = dfl.continue_training(faster, own.as_run().data, run.state, 2)
+    torch.testing.assert_close(own.state.params, expected.params)
+
+
+def test_ascent_and_gossip_are_counted_over_all_stages(run):
+    outcome = unlearn(run, REQUEST, AscendAndGossip(cycles=3, rounds=2))
+    plain = unlearn(run, REQUEST, FineTune(rounds=6)).cost
+    assert outcome.cost.sample_gradients == plain.sample_gradients + 3 * 3
+    assert (outcome.cost.rounds, outcome.cost.payload_bytes) == (6, plain.payload_bytes)
+    assert outcome.cost.simulated_seconds > plain.simulated_seconds
+    assert outcome.recovery.rounds.tolist() == list(range(7))
+    assert outcome.as_run().events[-1].reads == {"models", "rounds", "samples"}
+
+
+@pytest.mark.long
+def test_a_context_protocol_runs_in_compare_and_benchmark(run):
+    protocol, request = AscendAndGossip(), ForgetRequest.class_(1)
+    (outcome,) = dfl.compare(run, request, [protocol]).outcomes[:1]
+    assert outcome.cost.messages == 2 * 8
+    table = dfl.benchmark(
+        request=request, protocols=[protocol], rounds=2, seeds=[0]
+    ).to_frame()
+    assert table.set_index("method").loc["ascend-then-gossip", "runs"] == 1
+
+
+def test_a_local_step_is_the_gradient_step_on_the_forget_set(run):
+    outcome = unlearn(run, REQUEST, AscendAndGossip(cycles=1, rate=0.5, rounds=0))
+    before, local = run.state.params, run.data.local(1)
+    leaf = before[1].clone().requires_grad_()
+    loss = run.model.sample_losses(leaf, (local.inputs[:3], local.labels[:3])).mean()
+    expected = before.clone()
+    expected[1] += 0.5 * torch.autograd.grad(loss, leaf)[0]
+    torch.testing.assert_close(outcome.state.params, expected)
+    assert run.state.slots
+    assert not outcome.state.slots
+
+
+def test_backward_passes_count_and_evaluation_does_not(run):
+    peers = context(run)
+    with peers.local(1) as local:
+        ((x, y),) = local.batches("retain", batch_size=99)
+        local.module(x)
+    assert peers.outcome().cost.sample_gradients == 0
+    assert peers.state is run.state
+    with peers.local(1) as local:
+        for _ in range(2):
+            cross_entropy(local.module(x), y).backward()
+    assert peers.outcome().cost.sample_gradients == 2 * 3
+
+
+def test_gradients_through_single_layers_count_once_per_batch():
+    peers = context(with_layer(nn.Tanh()))
+    with peers.local(1) as local:
+        for x, _ in local.batches("forget"):
+            local.module[0](x).sum().backward()
+    assert peers.outcome().cost.sample_gradients == 3
+
+
+def test_running_statistics_go_in_and_out():
+    run = with_layer(nn.BatchNorm1d(8))
+    peers, by_hand = context(run), run.module(1).train()
+    with peers.local(1) as local:
+        ((x, _),) = local.batches("forget", batch_size=2)  # the last sample joins
+        local.module(x), by_hand(x)
+    assert peers.models[1].equal(run.model.from_state_dict(by_hand.state_dict()))
+    assert not peers.models[1].equal(run.state.params[1])
+    with context(run, LATER).local(2) as local:
+        with pytest.raises(UnsupportedModelError, match=r"got 1 in the forget .*eval"):
+            next(local.batches("forget"))
+        local.module.eval()
+        assert len(next(local.batches("forget"))[0]) == 1
+
+
+@pytest.mark.parametrize("layer", [nn.Dropout(0.5), Dropout(0.5)])
+def test_dropout_follows_the_seed_and_stops_in_evaluation(layer):
+    run, x = with_layer(layer), torch.ones(16, WIDTH)
+
+    def two_visits():
+        peers, outputs = context(run), []
+        for _ in range(2):
+            with peers.local(1) as local:
+                outputs.append(local.module(x))
+                assert local.module.eval()(x).equal(run.module(1)(x))
+        return outputs
+
+    state = torch.get_rng_state()
+    first = two_visits()
+    assert torch.get_rng_state().equal(state)
+    torch.rand(1)
+    assert all(map(torch.equal, first, two_visits()))
+    assert not first[0].equal(first[1])
+
+
+def test_gossip_neighbours_sums_and_broadcasts_are_logged(run):
+    peers, models = context(run), run.state.params
+    assert peers.sum(models).equal(models.sum(0))
+    received = peers.neighbours(1)
+    assert list(received) == [0, 2]
+    assert received[2].equal(models[2])
+    assert peers.broadcast(3, models[3]).equal(models[3].expand(4, -1))
+    peers.gossip(2)
+    weights = torch.from_numpy(run.topology.weights.toarray())
+    torch.testing.assert_close(peers.models, weights @ weights @ models)
+    log = peers.outcome().messages
+    assert len(log) == 2 * 3 + 2 + 3 + 2 * 8
+    assert log.nbytes == len(log) * (96 + models[0].nbytes)
+
+
+def test_the_run_is_not_changed_through_the_models(run):
+    before = run.state.params.clone()
+    context(run).models.zero_()
+    assert run.state.params.equal(before)
+
+
+@pytest.mark.parametrize(
+    ("action", "situation"),
+    [
+        ("train", "faults"),
+        ("gossip", "faults"),
+        ("local", "faults"),
+        ("sum", "faults"),
+        ("recover", "faults"),
+        ("neighbours", "local_layers"),
+        ("sum", "local_layers"),
+        ("broadcast", "local_layers"),
+        ("gossip", "local_layers"),
+    ],
+)
+def test_unsupported_combinations_are_rejected(action, situation):
+    if situation == "faults":
+        peers = context(trained("lost messages"))
+    else:
+        run = with_layer(nn.Tanh())
+        peers = context(train(run.model, local_layers=("2.bias",)))
+    models = peers.models
+    actions = {
+        "local": lambda: peers.local(1).__enter__(),
+        "sum": lambda: peers.sum(models),
+        "recover": lambda: peers.recover(models, 1),
+        "broadcast": lambda: peers.broadcast(1, models[1]),
+    }
+    with pytest.raises(UnsupportedRequestError, match=f"{action}.* with {situation}"):
+        actions.get(action, lambda: getattr(peers, action)(1))()
+
+
+def test_wrong_uses_are_rejected(run):
+    peers = context(run)
+    with peers.local(1), pytest.raises(UnsupportedRequestError, match="end the block"):
+        peers.train(1)
+    with pytest.raises(InvalidArgumentError, match=r"models: .*got \(4, 1\)"):
+        peers.adopt(torch.zeros(4, 1))
+    with pytest.raises(InvalidArgumentError, match=r"values: .*got the shape \(3,\)"):
+        peers.sum(torch.zeros(3))
+    linearized = train(dfl.linearized(nn.Linear(WIDTH, CLASSES)))
+    with pytest.raises(UnsupportedModelError, match="got a LinearizedModel"):
+        context(linearized).local(1).__enter__()
+
+
+def test_a_release_is_charged_and_certified(run):
+    outcome = unlearn(run, REQUEST, ClipAndTrain())
+    assert (outcome.certificate.status, outcome.certificate.epsilon) == ("certified", 1)
+    assert outcome.ledger.epsilon("peer:1", "public", 1e-5) == pytest.approx(
+        1, rel=1e-3
+    )
+    assert {entry.state for entry in outcome.ledger.entries} == {"committed"}
+    unproven = unlearn(run, REQUEST, ClipAndTrain(proof=""))
+    assert unproven.certificate.status == "certified_conditional"
+
+
+def test_what_would_bypass_the_noise_is_rejected(run):
+    peers = context(run.replaced(ledger=run.ledger.fork()))
+    certificate = peers.certify(**CERTIFIED)
+    noised = peers.release(peers.models[0], certificate)
+    with pytest.raises(SensitivityUnprovenError, match="got a second value"):
+        peers.release(peers.models[1], certificate)
+    with pytest.raises(SensitivityUnprovenError, match="got those from before it"):
+        peers.outcome()
+    peers.adopt(noised)
+    with (
+        peers.local(1) as local,
+        pytest.raises(SensitivityUnprovenError, match="got 'forget'"),
+    ):
+        next(local.batches("forget"))
+    assert peers.outcome().certificate == certificate
+
+
+@pytest.fixture(scope="module")
+def certified():
+    protocol = NewtonFisher(residual_cap=1.0, state_policy="secret_state")
+    return unlearn(trained("full batches"), REQUEST, protocol).as_run()
+
+
+def test_recorded_reads_keep_an_earlier_guarantee(certified):
+    def script(peers, run):
+        assert run.topology.n == 4
+        assert UNNOISED not in peers.state.slots
+        peers.train(run.config.rounds)
+
+    assert UNNOISED in certified.state.slots
+    after = scripted(certified, script, LATER).as_run()
+    assert after.events[-1].reads == {"models", "rounds"}
+    assert after.certificates[0].status == "certified"
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda peers, run: run.state,
+        lambda peers, run: run.data,
+        lambda peers, run: run.module(0),
+        lambda peers, run: replace(run),
+        lambda peers, run: vars(run),
+        lambda peers, run: peers.run,
+        lambda peers, run: peers.retain,
+        lambda peers, run: peers.outcome().run.personal,
+    ],
+)
+def test_a_read_beside_the_context_ends_an_earlier_guarantee(certified, read):
+    def script(peers, run):
+        read(peers, run)
+
+    after = scripted(certified, script, LATER).as_run()
+    assert after.events[-1].reads is None
+    assert after.certificates[0].status == "heuristic"
+
+
+def test_a_model_in_a_field_ends_an_earlier_guarantee(certified):
+    outcome = scripted(certified, lambda peers, run: None, LATER, extra=torch.zeros(1))
+    assert outcome.as_run().certificates[0].status == "heuristic"
+
+
+def test_only_local_batches_end_the_guarantee_of_private_training():
+    run = trained("private, contracting")
+    rounds, batches = (
+        unlearn(run, REQUEST, protocol).ledger.epsilon("*", "public", 1e-5)
+        for protocol in (JustTrain(), AscendAndGossip())
+    )
+    assert rounds < batches == math.inf
+
+
+def test_a_source_that_is_not_declared_is_rejected(run, monkeypatch):
+    supports = ProtocolSupport(reads={"models", "rounds"})
+    monkeypatch.setattr(AscendAndGossip, "supports", supports, raising=False)
+    with pytest.raises(InvalidArgumentError, match="reads: must include 'samples'"):
+        unlearn(run, REQUEST, AscendAndGossip())
+
+
+def test_a_stored_outcome_keeps_what_was_read(tmp_path):
+    run = train().save(tmp_path / "run")
+    unlearn(run, REQUEST, JustTrain(), folder=run.folder)
+    (stored,) = load_outcomes(run)
+    assert dfl.commit_outcome(stored).events[-1].reads == {"models", "rounds"}
+
+
+def test_rounds_without_messages_get_a_note(run):
+    def by_hand(peers, run):
+        return replace(peers.outcome(), cost=dfl.Cost(rounds=10))
+
+    assert "10 rounds but no messages" in " ".join(scripted(run, by_hand).notes)
+    assert "incomplete" not in " ".join(unlearn(run, REQUEST, JustTrain()).notes)
+
+
+def test_no_built_in_protocol_builds_an_outcome_or_a_cost():
+    paths = list((Path(dfl.__file__).parent / "unlearning" / "protocols").rglob("*.py"))
+    calls = [
+        (path.name, ast.unparse(node.func).rpartition(".")[2])
+        for path in paths
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call)
+    ]
+    assert ("retrain.py", "ProtocolContext") in calls
+    assert [call for call in calls if call[1] in ("Outcome", "Cost")] == []
+
+
+def test_listing_the_protocols_shows_the_baselines_too(capsys):
+    list_("protocols", as_json=True)
+    listed = json.loads(capsys.readouterr().out)
+    list_("mixing")  # resets the output format
+    assert {entry["name"] for part in listed.values() for entry in part} == set(
+        unlearners
+    )
+
+
+def test_a_trainer_is_told_which_members_it_lacks():
+    class Partial:
+        form, slots, mixed, start, before = "atc", (), ("params",), print, print
+
+    with pytest.raises(InvalidTypeError, match=r"trainer: .*add check, after$"):
+        SimulationConfig(trainer=Partial())
