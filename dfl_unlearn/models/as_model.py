@@ -23,6 +23,7 @@ from dfl_unlearn.errors import (
     InvalidArgumentError,
     UnsupportedModelError,
 )
+from dfl_unlearn.models.custom_targets import reject_custom_targets, with_own_score
 from dfl_unlearn.models.flat import FlatModel, LabelledSamples
 from dfl_unlearn.models.losses import KnownLoss
 from dfl_unlearn.models.modules.dry_run import (
@@ -90,6 +91,7 @@ def as_model(given: FlatModel | str | nn.Module, data: LabelledData) -> FlatMode
     given = unpacking(given, data)
     inputs, labels = data.store.inputs, data.store.labels
     if isinstance(given, str):
+        reject_custom_targets(labels, data.num_classes, given)
         given = models.build(
             given, input_shape=tuple(inputs.shape[1:]), num_classes=data.num_classes
         )
@@ -104,6 +106,8 @@ def as_model(given: FlatModel | str | nn.Module, data: LabelledData) -> FlatMode
     validate.of_type(
         FlatModel, why="e.g. model='logistic', or a torch module", model=given
     )
+    if scored := with_own_score(given, inputs, labels, data.num_classes):
+        return scored
     if labels.ndim > 1:
         return for_several_labels(given, inputs, labels, data.num_classes)
     given.check_data(inputs, data.num_classes, labels)
@@ -238,7 +242,7 @@ def _wrap_with_inferred_loss(
             with torch.no_grad(), use_as_global_rng(RngTree(0).torch("init")):
                 module.eval()(as_float_inputs(inputs[:2], torch.float32))
         # Any loss will do for inspecting the outputs.
-        bare = FlatModel.from_module(module, lambda outputs, labels: outputs)
+        bare = FlatModel.from_module(module, lambda outputs, _: outputs, saw="no_data")
         with torch.no_grad():
             found = bare.outputs(bare.init(RngTree(0)), inputs[:2])
     except UnsupportedModelError:

@@ -73,7 +73,7 @@ def with_own_score(
             is a metric for classes.
     """
     metric = model.metric
-    if num_classes:
+    if num_classes or model.reads_texts:
         if metric is not None:
             raise InvalidArgumentError(
                 f"metric: must be None for {num_classes} classes, which are scored by "
@@ -81,7 +81,7 @@ def with_own_score(
                 "for evaluate"
             )
         return None
-    own = model.recipe is None and not model.reads_texts and model.label_loss is None
+    own = model.recipe is None and model.label_loss is None
     free = labels.ndim > 2 or not labels.is_floating_point()
     soft = labels.ndim == 2 and not free and _are_probabilities(labels)
     loss = model._loss
@@ -90,12 +90,7 @@ def with_own_score(
     elif own and free and model.loss_name == "binary-logistic":
         loss = CustomLoss(nn.BCEWithLogitsLoss())
     if free and (loss is None or not own):
-        raise InvalidArgumentError(
-            f"loss: must be your own for targets of shape {tuple(labels.shape[1:])}, "
-            f"{labels.dtype}, got {model.loss_label}; use "
-            "FlatModel.from_module(module, loss), e.g. with nn.CrossEntropyLoss() for "
-            "segmentation, or for a regression give the data num_classes=0"
-        )
+        reject_custom_targets(labels, num_classes, model.loss_label)
     if not own or (loss is None and metric is None):
         return None
     scored = copy.copy(model)
@@ -118,6 +113,17 @@ def with_own_score(
         return None
     scored.check_data(inputs, 0, labels)
     return scored
+
+
+def reject_custom_targets(labels: Tensor, num_classes: int, built_in: str) -> None:
+    """Reject targets that a built-in model or loss cannot read."""
+    if not num_classes and (labels.ndim > 2 or not labels.is_floating_point()):
+        raise InvalidArgumentError(
+            f"loss: must be your own for targets of shape {tuple(labels.shape[1:])}, "
+            f"{labels.dtype}, got {built_in}; use FlatModel.from_module(module, loss), "
+            "e.g. with nn.CrossEntropyLoss() for segmentation. Several labels must be "
+            "0 or 1, and a regression on integers needs num_classes=0"
+        )
 
 
 def _are_probabilities(labels: Tensor) -> bool:

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
-from dfl_unlearn.models.custom_targets import with_own_score
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import KnownLoss, Loss
 from dfl_unlearn.models.modules.output_to_logits import Meaning
@@ -39,8 +38,6 @@ def for_several_labels(
         UnsupportedModelError: If it is of a kind that has one label per sample.
         InvalidArgumentError: If its outputs or its loss do not fit the labels.
     """
-    if scored := with_own_score(model, inputs, labels, num_classes):
-        return scored
     count = labels.shape[1]
     if type(model) is not FlatModel:
         raise UnsupportedModelError(

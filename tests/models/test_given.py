@@ -277,11 +277,6 @@ class Centred(nn.Module):
             "three",
             r"must give one output per class",
         ),
-        (
-            FlatModel.from_module(dense(4, 2), lambda z, y: z[:, 0] ** 2),
-            "numbers",
-            r"must give one output per sample for a regression",
-        ),
     ],
 )
 def test_what_does_not_fit_is_said_before_the_first_round(model, kind, message):

@@ -112,5 +112,6 @@ def parameters_kept_by_reset(module: nn.Module) -> list[str]:
 
 def _is_known_to_reset(layer: nn.Module) -> bool:
     names = {name for name, _ in layer.named_parameters(recurse=False)}
-    usual = (nn.Linear, nn.Conv2d, nn.GroupNorm, nn.LayerNorm, nn.Embedding)
+    norms = nn.BatchNorm1d, nn.BatchNorm2d, nn.GroupNorm, nn.LayerNorm
+    usual = nn.Linear, nn.Conv2d, nn.Embedding, *norms
     return not names or (type(layer) in usual and names <= {"weight", "bias"})
