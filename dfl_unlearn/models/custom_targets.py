@@ -5,67 +5,61 @@ metric. Soft labels have an accuracy, that of their most probable class.
 """
 
 import copy
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
 
 import torch
 from torch import Tensor, nn
 
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.losses import CustomLoss, Loss
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.losses import CustomLoss, Loss, OwnScore
 from dfl_unlearn.models.modules.dry_run import check_shapes
 from dfl_unlearn.rng import RngTree
-
-if TYPE_CHECKING:
-    from dfl_unlearn.models.flat import FlatModel
 
 SCORED_TOGETHER = 1024
 """Samples per call of a loss or metric in evaluation."""
 
 
-@dataclass(frozen=True)
-class OwnScore:
-    """How a model is scored; ``metric`` is None for its loss."""
+@torch.no_grad()
+def own_scores(
+    score: OwnScore, model: FlatModel, params: Tensor, inputs: Tensor, labels: Tensor
+) -> Tensor:
+    """Return the scores ``(N, B)`` of models ``(N, P)``; higher is better.
 
-    name: Literal["accuracy", "loss", "metric"]
-    metric: Loss | None = None
+    A value for an entire batch counts for each of its samples.
+    """
+    batches = (
+        inputs.split(SCORED_TOGETHER),
+        labels.to(params.device).split(SCORED_TOGETHER),
+    )
+    scores = [
+        _batch_scores(score.metric, model, model.outputs(row, x), y)
+        for row in params
+        for x, y in zip(*batches, strict=True)
+    ]
+    return torch.cat(scores).view(len(params), -1)
 
-    @torch.no_grad()
-    def of(
-        self, model: "FlatModel", params: Tensor, inputs: Tensor, labels: Tensor
-    ) -> Tensor:
-        """Return the scores ``(N, B)`` of models ``(N, P)``; higher is better.
 
-        A value for an entire batch counts for each of its samples.
-        """
-        labels = labels.to(params.device)
-        batches = [part.split(SCORED_TOGETHER) for part in (inputs, labels)]
-        scores = [
-            self._of_batch(model, model.outputs(row, x), y)
-            for row in params
-            for x, y in zip(*batches, strict=True)
-        ]
-        return torch.cat(scores).view(len(params), -1)
-
-    def _of_batch(self, model: "FlatModel", outputs: Tensor, labels: Tensor) -> Tensor:
-        if self.metric is not None:
-            values = torch.as_tensor(self.metric(outputs, labels), device=labels.device)
-        elif model._loss is not None and model._loss.sums:
-            values = -model.module_losses(outputs, labels)
-        else:
-            values = -model.module_batch_loss(outputs, labels)
-        if values.shape not in ((), (len(labels),)):
-            raise InvalidArgumentError(
-                "metric: must return one value, or one per sample, got the shape "
-                f"{tuple(values.shape)} for {len(labels)} samples; take the mean over "
-                "all dimensions but the batch"
-            )
-        return values.double().expand(len(labels))
+def _batch_scores(
+    metric: Loss | None, model: FlatModel, outputs: Tensor, labels: Tensor
+) -> Tensor:
+    if metric is not None:
+        values = torch.as_tensor(metric(outputs, labels), device=labels.device)
+    elif model._loss is not None and model._loss.sums:
+        values = -model.module_losses(outputs, labels)
+    else:
+        values = -model.module_batch_loss(outputs, labels)
+    if values.shape not in ((), (len(labels),)):
+        raise InvalidArgumentError(
+            "metric: must return one value, or one per sample, got the shape "
+            f"{tuple(values.shape)} for {len(labels)} samples; take the mean over all "
+            "dimensions but the batch"
+        )
+    return values.double().expand(len(labels))
 
 
 def with_own_score(
-    model: "FlatModel", inputs: Tensor, labels: Tensor, num_classes: int
-) -> "FlatModel | None":
+    model: FlatModel, inputs: Tensor, labels: Tensor, num_classes: int
+) -> FlatModel | None:
     """Return a copy that is scored by its loss or metric; None if it has predictions.
 
     Raises:

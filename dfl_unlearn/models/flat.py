@@ -26,12 +26,12 @@ from dfl_unlearn.errors import (
     MissingInputError,
     UnsupportedModelError,
 )
-from dfl_unlearn.models.custom_targets import OwnScore
 from dfl_unlearn.models.losses import (
     CustomLoss,
     KnownLoss,
     Loss,
     LossOverLabels,
+    OwnScore,
     builtin_per_sample_losses,
     is_dtype_error,
     resolve_loss,

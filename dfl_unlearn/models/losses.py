@@ -91,6 +91,14 @@ class LossOverLabels:
         return losses.mean(-1) if self.mean else losses.sum(-1)
 
 
+@dataclass(frozen=True)
+class OwnScore:
+    """How a model with custom targets is scored; ``metric`` is None for its loss."""
+
+    name: Literal["accuracy", "loss", "metric"]
+    metric: Loss | None = None
+
+
 class CustomLoss:
     """A custom loss, of single samples and of a batch, for any floating-point type.
 

@@ -24,7 +24,6 @@ from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     ResourceError,
-    UnsupportedModelError,
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
@@ -250,16 +249,17 @@ class Branching(nn.Module):
         return found if self.last.weight.sum() > 0 else 2 * found
 
 
-def test_a_model_that_does_not_batch_over_peers_needs_the_loop(monkeypatch, data):
+@pytest.mark.parametrize("kernel", ["auto", "loop"])
+def test_a_gpu_trains_a_model_that_does_not_batch_over_peers(monkeypatch, data, kernel):
     model = FlatModel.from_module(Branching(), "cross-entropy")
-    config = SimulationConfig(rounds=2, kernel="loop")
+    config = SimulationConfig(rounds=2, kernel=kernel)
     assert_trains_alike(monkeypatch, "ring", data, model, config)
-    config = replace(config, kernel="auto", device="cuda")
-    with (
-        StandIn().as_gpu(monkeypatch),
-        pytest.raises(UnsupportedModelError, match="use kernel='loop'"),
-    ):
-        simulate("ring", data, model, config)
+
+
+def test_a_gpu_trains_batch_normalization(monkeypatch, data):
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Linear(8, 10))
+    assert_trains_alike(monkeypatch, "ring", data, module, SimulationConfig(rounds=2))
 
 
 @pytest.fixture

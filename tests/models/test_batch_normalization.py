@@ -10,6 +10,7 @@ from torch import nn
 from dfl_unlearn import (
     AtPeer,
     DpGossip,
+    ExecutionConfig,
     FlatModel,
     ForgetRequest,
     LocalSteps,
@@ -29,6 +30,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import (
     DflUnlearnError,
     InvalidArgumentError,
@@ -105,6 +107,16 @@ def test_a_resumed_run_has_the_same_digest(optimizer, tmp_path):
     assert resumed.digest == simulate("ring", data(), network(), config).digest
     opened = load_run(tmp_path, data=data(), model=network())
     assert statistics(opened).equal(statistics(resumed))
+
+
+@pytest.mark.ray
+def test_ray_workers_give_the_same_digest():
+    loss = nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0]))
+    weighted = FlatModel.from_module(network(), loss)
+    inputs = "ring", data(), weighted, replace(CONFIG, block_peers=2)
+    with ray_session(2):
+        there = simulate(*inputs, execution=ExecutionConfig(engine="ray", workers=2))
+    assert there.digest == simulate(*inputs).digest
 
 
 def test_state_dicts_become_a_run():

@@ -22,6 +22,7 @@ from dfl_unlearn.engine.scoring.inference import (
     predicted_classes,
     row_blocks,
 )
+from dfl_unlearn.models.custom_targets import own_scores
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.loop_fallback import batched_or_looped
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LinearLayer
@@ -62,7 +63,7 @@ class SampleScorer:
     def blocks(self, params: Tensor) -> Iterator[Tensor]:
         """Yield the scores of ``(n, P)`` models on consecutive blocks of samples."""
         if (own := self._model.own_score) is not None:
-            yield own.of(self._model, params, self._inputs, self._labels)
+            yield own_scores(own, self._model, params, self._inputs, self._labels)
             return
         on_cpu = params.device.type == "cpu" or self._model.reads_texts
         predict = (

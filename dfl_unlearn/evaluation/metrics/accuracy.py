@@ -14,7 +14,8 @@ from dfl_unlearn.engine.scoring.per_sample_scores import remembered_accuracy
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName, measures, metrics
-from dfl_unlearn.models.custom_targets import OwnScore
+from dfl_unlearn.models.custom_targets import own_scores
+from dfl_unlearn.models.losses import OwnScore
 
 
 @metrics.register("test-accuracy")
@@ -164,7 +165,9 @@ def _own_score(view: EvaluationView, rows: SetName, name: str) -> Tensor | None:
     if own is None or name not in (own.name, "loss"):
         return None
     batch, score = view.rows(rows), OwnScore("loss") if name == "loss" else own
-    return score.of(view.model, view.state.params, batch.inputs, batch.labels).mean(1)
+    return own_scores(
+        score, view.model, view.state.params, batch.inputs, batch.labels
+    ).mean(1)
 
 
 def _metric(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
