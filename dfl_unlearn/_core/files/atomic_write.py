@@ -260,10 +260,12 @@ def writing(path: Path, size: int = 0) -> Iterator[None]:
                 f"{max(1, math.ceil(size / 1000))} kB); {_describe_saved_state(path)}; "
                 "free some space and try again"
             ) from error
+        remedy = "check the folder's permissions or choose another one"
+        if error.errno in (errno.EBUSY, errno.ENOTEMPTY):  # NFS keeps open files
+            remedy = "close the programs that have files open there and try again"
         raise StoreWriteError(
             f"{path}: must be writable, got {cause(error)}; "
-            f"{_describe_saved_state(path)}; check the folder's permissions or choose "
-            "another one"
+            f"{_describe_saved_state(path)}; {remedy}"
         ) from error
 
 

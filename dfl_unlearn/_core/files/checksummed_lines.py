@@ -7,6 +7,7 @@ skipped unless the user asks for it.
 """
 
 import errno
+import io
 import logging
 import os
 import zlib
@@ -147,7 +148,8 @@ class ChecksummedLog:
         if not self.place.exists():
             return
         offset = 0
-        with self.place.open("rb") as file:
+        # An unfinished iterator must not hold the file open: NFS could not delete it.
+        with io.BytesIO(self.place.read_bytes()) as file:
             for number, line in enumerate(file, start=1):
                 record = decode_line(line)
                 if record is None:

@@ -9,10 +9,8 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
-import safetensors.torch
 import torch
 from numpy.typing import NDArray
-from safetensors import SafetensorError
 from torch import Tensor
 
 from dfl_unlearn._core import validate
@@ -83,6 +81,9 @@ def from_safetensors(
 
     ``expected`` maps the exact set of names to (dtype, shape); None accepts any.
 
+    Each tensor is read directly into its own memory. The library would map the file
+    instead, and NFS cannot delete a file while it is mapped.
+
     Raises:
         ValueError: If the file is damaged, its header exceeds 16 MiB, the tensors are
             not contiguous or do not fill the file, a dtype is not supported, or the
@@ -94,20 +95,30 @@ def from_safetensors(
         if not 2 <= length <= min(MAX_HEADER, size - 8):
             raise ValueError(f"a header of {length} bytes in a file of {size}")
         header = from_json(file.read(length).decode())
-    found = _parse_header(header, size - 8 - length)
-    if expected is not None:
-        wanted = {name: (_dtype_name(d), tuple(s)) for name, (d, s) in expected.items()}
-        for name in sorted(wanted.keys() | found.keys()):
-            if found.get(name) != wanted.get(name):
-                raise ValueError(
-                    f"{_format_dtype_and_shape(found.get(name))} for "
-                    f"{validate.safe_repr(name)} instead of "
-                    f"{_format_dtype_and_shape(wanted.get(name))}"
-                )
-    try:
-        return dict(safetensors.torch.load_file(path))
-    except (TypeError, KeyError, SafetensorError) as error:
-        raise ValueError(f"{type(error).__name__} {error}") from error
+        found = _parse_header(header, size - 8 - length)
+        if expected is not None:
+            _check_forms(found, expected)
+        tensors = {}
+        for name in sorted(found, key=lambda name: header[name]["data_offsets"]):
+            dtype, shape = found[name]
+            tensor = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+            if file.readinto(tensor.view(-1).numpy().data) != tensor.nbytes:
+                raise ValueError(f"too few bytes for {validate.safe_repr(name)}")
+            tensors[name] = tensor
+    return tensors
+
+
+def _check_forms(
+    found: Mapping[str, TensorForm], expected: Mapping[str, TensorForm]
+) -> None:
+    wanted = {name: (_dtype_name(d), tuple(s)) for name, (d, s) in expected.items()}
+    for name in sorted(wanted.keys() | found.keys()):
+        if found.get(name) != wanted.get(name):
+            raise ValueError(
+                f"{_format_dtype_and_shape(found.get(name))} for "
+                f"{validate.safe_repr(name)} instead of "
+                f"{_format_dtype_and_shape(wanted.get(name))}"
+            )
 
 
 def _parse_header(header: Any, size: int) -> dict[str, tuple[str, tuple[int, ...]]]:
@@ -158,5 +169,5 @@ def _dtype_name(dtype: object) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-def _format_dtype_and_shape(form: tuple[str, tuple[int, ...]] | None) -> str:
+def _format_dtype_and_shape(form: TensorForm | None) -> str:
     return "nothing" if form is None else f"{form[0]} of shape {form[1]}"

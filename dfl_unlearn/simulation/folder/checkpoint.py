@@ -117,7 +117,8 @@ def write_checkpoint(
     _read_verified(folder, place, identity)
     for number, (_, old) in enumerate(_list_checkpoints(folder)):
         if number >= keep:
-            shutil.rmtree(old)
+            with writing(old):
+                shutil.rmtree(old)
     crash_if_requested("checkpoint", done, "purge")
     return place
 
@@ -186,7 +187,8 @@ def remove_partial_checkpoints(folder: RunFolder) -> None:
     home = folder.path(CHECKPOINTS)
     for place in sorted(home.iterdir()) if home.is_dir() else ():
         if _LEFTOVER.fullmatch(place.name) and not place.is_symlink():
-            shutil.rmtree(place)
+            with writing(place):
+                shutil.rmtree(place)
 
 
 def check_same_training_settings(

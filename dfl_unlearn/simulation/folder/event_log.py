@@ -79,9 +79,8 @@ def read_intact_log_records(place: Path) -> Iterator[dict[str, str]]:
     """
     if not place.exists():
         return
-    with place.open("rb") as file:
-        for line in file:
-            with suppress(ValueError):
-                record = from_json(line.decode())
-                if isinstance(record, dict) and record.keys() == _FIELDS:
-                    yield record
+    for line in place.read_bytes().split(b"\n"):
+        with suppress(ValueError):
+            record = from_json(line.decode())
+            if isinstance(record, dict) and record.keys() == _FIELDS:
+                yield record
