@@ -33,7 +33,7 @@ from dfl_unlearn.engine.personal_state import (
 from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
 from dfl_unlearn.engine.run_events import RunEvent
 from dfl_unlearn.engine.trained_run import HELD_OUT, IMPORTED, TrainedRun
-from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.errors import MissingInputError, StoreWriteError
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.folder.commit_request import (
     FINAL,
@@ -94,6 +94,10 @@ _KEPT_INFO = (
     *("arithmetic", "execution", "faults", "noise_self_check", "platforms"),
     *("requests", "versions", HELD_OUT, IMPORTED),
 )
+_HIDDEN_COPIES = tuple(
+    f"{start}{'[0-9a-f]' * 8}*" for start in (".nfs", ".nfs.", ".fuse_hidden")
+)
+"""The names under which NFS and FUSE keep a deleted file while it is open."""
 _OF_TRAINING = ("ckpt", "record")
 """What training after an erasure adds; it does not depend on the forget sets."""
 
@@ -150,6 +154,7 @@ def erase_run(run: TrainedRun, *, dry_run: bool = False) -> Erasure:
             for path in plan.deleted:
                 _delete(folder.root / path)
             folder.remove_leftovers()
+            _check_no_hidden_copies(folder)
             folder.write_text(RECEIPT, plan.receipt)
             if after is not None:
                 write_manifest(folder, after)
@@ -186,6 +191,7 @@ def _plan(folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun) -> Er
         for file in sorted(place.iterdir()):
             if folder.path(f"{at}/{file.name}").name not in _KEPT_OF_REQUEST:
                 deleted[f"{at}/{file.name}"] = "details of a committed request"
+    deleted |= dict.fromkeys(_hidden_copies(folder), "a file deleted while it was open")
     foreign = _foreign_files(folder)
     if again and not deleted and folder.path(RECEIPT).is_file():
         issued = folder.read_text(RECEIPT)
@@ -323,7 +329,22 @@ def _delete(place: Path) -> None:
         sync_folder(place.parent)
 
 
+def _check_no_hidden_copies(folder: RunFolder) -> None:
+    """Raise unless all that was deleted or replaced is really gone."""
+    if left := _hidden_copies(folder):
+        raise StoreWriteError(
+            f"{folder.root}: must keep no deleted file to be erased, got "
+            f"{validate.safe_repr(left[0])}, which a "
+            "program still has open; close that program and erase again"
+        )
+
+
+def _hidden_copies(folder: RunFolder) -> list[str]:
+    files = (file for name in _HIDDEN_COPIES for file in folder.root.rglob(name))
+    return sorted(file.relative_to(folder.root).as_posix() for file in files)
+
+
 def _foreign_files(folder: RunFolder) -> list[str]:
-    own = (*_KEPT, *_DELETED, ".*.tmp-*")
+    own = (*_KEPT, *_DELETED, *_HIDDEN_COPIES, ".*.tmp-*")
     places = sorted(folder.root.iterdir())
     return [place.name for place in places if not any(map(place.match, own))]
