@@ -1,5 +1,6 @@
 """Control of the number of BLAS threads, which affects the last bits of results."""
 
+import ctypes
 import functools
 import sys
 from collections.abc import Iterator
@@ -8,10 +9,19 @@ from contextvars import ContextVar
 from typing import Any
 
 import torch
+from numpy.linalg import lapack_lite
 
 _LIMIT: ContextVar[int | None] = ContextVar("_LIMIT", default=None)
 BLAS_FIELDS = ("internal_api", "version", "architecture", "num_threads")
 """Fields reported per BLAS library, in the order used by digests."""
+_THREAD_COUNT_SYMBOLS = (
+    *(
+        f"{prefix}openblas_get_num_threads{suffix}"
+        for prefix in ("", "scipy_")
+        for suffix in ("", "64_", "_64")
+    ),
+    *("MKL_Get_Max_Threads", "bli_thread_get_num_threads", "flexiblas_get_num_threads"),
+)
 
 
 @contextmanager
@@ -36,18 +46,40 @@ def limited_threads(threads: int) -> Iterator[None]:
 
 
 def blas_report() -> list[dict[str, Any]]:
-    """Return name, version, kernels and threads of every BLAS that training may use.
+    """Return name, version, kernels and threads of the BLAS of NumPy and of torch.
 
-    SciPy's bundled copy is omitted: training does not use it, and whether it is loaded
-    depends on the program's other imports.
+    Other copies, such as SciPy's and OpenCV's, are omitted: training does not use them,
+    and whether they are loaded depends on the program's other imports.
     """
     rows = [
         {key: pool.get(key) for key in BLAS_FIELDS}
         for pool in _threadpool_controller(len(sys.modules)).info()
-        if pool.get("user_api") == "blas"
-        and "scipy.libs" not in str(pool.get("filepath"))
+        if pool.get("user_api") == "blas" and _is_used_in_training(pool["filepath"])
     ]
     return sorted(rows, key=str)
+
+
+@functools.cache
+def _is_used_in_training(blas: str) -> bool:
+    """Return whether NumPy or torch is linked to a loaded BLAS, wherever it lies.
+
+    Looking up a symbol in a library also searches its dependencies, except on Windows.
+    """
+    if sys.platform == "win32":
+        return "numpy.libs" in blas
+    linked = _symbol_addresses(lapack_lite.__file__) | _symbol_addresses(
+        torch._C.__file__
+    )
+    return not linked.isdisjoint(_symbol_addresses(blas))
+
+
+def _symbol_addresses(path: str) -> set[int | None]:
+    library = ctypes.CDLL(path)
+    return {
+        ctypes.cast(library[name], ctypes.c_void_p).value
+        for name in _THREAD_COUNT_SYMBOLS
+        if hasattr(library, name)
+    }
 
 
 @functools.lru_cache(maxsize=1)

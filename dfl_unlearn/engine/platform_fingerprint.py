@@ -71,7 +71,7 @@ def processor_and_libraries() -> list[str]:
     """
     facts = [platform.system(), platform.machine(), *versions().values()]
     facts += [torch.backends.cpu.get_cpu_capability()]
-    with suppress(OSError), Path("/proc/cpuinfo").open() as file:
+    with suppress(OSError), Path("/proc/cpuinfo").open(encoding="utf-8") as file:
         names = "vendor_id|cpu family|model|CPU implementer|CPU part"
         first = file.read(4096).partition("\n\n")[0]
         facts += re.findall(rf"^(?:{names})\s*:.*", first, re.MULTILINE)
