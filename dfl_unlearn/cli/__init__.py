@@ -37,7 +37,13 @@ from dfl_unlearn.cli.commands import (
     unlearn,
 )
 from dfl_unlearn.cli.import_user_components import import_file
-from dfl_unlearn.cli.output import common, logs_to_stderr, print_error, printable_lines
+from dfl_unlearn.cli.output import (
+    common,
+    escape_unencodable_output,
+    logs_to_stderr,
+    print_error,
+    printable_lines,
+)
 from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, ResourceError
 
@@ -122,6 +128,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         # Collecting garbage among the imported libraries slows start-up.
         gc.set_threshold(200_000)
     try:
+        escape_unencodable_output()
         _reject_control_characters(sys.argv[1:] if arguments is None else arguments)
         with logs_to_stderr(), raise_on_signals():
             app(args=arguments, standalone_mode=True, obj=caller)

@@ -1,5 +1,6 @@
 """Command-line output: messages, JSON documents, logs and errors."""
 
+import io
 import json
 import logging
 import math
@@ -52,6 +53,12 @@ class _StderrHandler(logging.StreamHandler[TextIO]):
 def printable_lines(text: str) -> str:
     """Return text without control characters except line ends."""
     return "\n".join(strip_control_chars(line) for line in text.split("\n"))
+
+
+def escape_unencodable_output() -> None:
+    """Print escapes for characters that standard output lacks, such as ε in cp1252."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")  # standard error's default
 
 
 @contextmanager
