@@ -21,6 +21,13 @@ _NO_LOCKS = _UNABLE | {errno.ENOLCK}
 _NO_LINKS = getattr(os, "O_NOFOLLOW", 0)
 _BINARY = getattr(os, "O_BINARY", 0)  # Windows would translate line ends
 _said: set[str] = set()
+_OF_FILE_MANAGERS = (
+    ".ds_store",
+    ".localized",
+    ".directory",
+    "thumbs.db",
+    "desktop.ini",
+)
 
 PUT_OFF: ContextVar[Callable[[str | Path], bool] | None] = ContextVar(
     "PUT_OFF", default=None
@@ -48,6 +55,19 @@ def open_file(path: str | Path, flags: int, mode: int = 0o644) -> int:
             "does not support permissions: other users may read private files", path
         )
     return handle
+
+
+def folder_entries(folder: Path) -> list[Path]:
+    """List a folder, sorted, without the files that file managers leave everywhere.
+
+    macOS stores the attributes of ``x`` in ``._x`` on file systems that lack them.
+    """
+    return sorted(
+        place
+        for place in folder.iterdir()
+        if place.is_dir()
+        or not (place.name.lower() in _OF_FILE_MANAGERS or place.name.startswith("._"))
+    )
 
 
 def is_flush_deferred(path: str | Path) -> bool:

@@ -23,6 +23,7 @@ from torch import nn
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import together, write_file
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.joined_peers import DESCRIBED, first_peers
@@ -208,7 +209,7 @@ def _is_empty(path: Path) -> bool:
     return (
         path.is_dir()
         and not path.is_symlink()
-        and all(place.name.startswith(".lock.tmp-") for place in path.iterdir())
+        and all(place.name.startswith(".lock.tmp-") for place in folder_entries(path))
     )
 
 
