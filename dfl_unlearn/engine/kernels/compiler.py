@@ -42,6 +42,7 @@ class BuiltLibrary(NamedTuple):
 
 
 _BUILT: dict[str, BuiltLibrary] = {}  # by dtype
+_WARNED: list[bool] = []
 
 
 def _compiler_command() -> list[str]:
@@ -120,13 +121,25 @@ def load_library(dtype: str) -> ctypes.CDLL:
 
 @functools.cache
 def is_library_available(dtype: str) -> bool:
-    """Return whether the library is available, by trying to load it."""
+    """Return whether the library is available, by trying to load it; warn if not."""
     try:
         load_library(dtype)
     except DependencyError as error:
-        _log.debug("%s", error)
+        _warn_once_of_fallback(error)
         return False
     return True
+
+
+def _warn_once_of_fallback(error: DependencyError) -> None:
+    """Log a warning; the results are correct, so ``-W error`` must not end the run."""
+    if not _WARNED:
+        _WARNED.append(True)
+        _log.warning(
+            "the C kernels cannot be used, so large rounds take about 1.2 to 10 times "
+            "as long. They need gcc or clang (Debian: apt install gcc; macOS: "
+            "xcode-select --install). Cause: %s",
+            " ".join(str(error).removesuffix(", or use auto").split()),
+        )
 
 
 def built_libraries() -> dict[str, BuiltLibrary]:
@@ -210,6 +223,6 @@ def _compile_library(command: list[str], out: Path) -> None:
                 raise OSError(cause)
         raise DependencyError(
             f"kernel: 'compiled' must compile, got from {command[0]!r}: "
-            f"{done.stderr.strip()[-300:]}; name another compiler in the "
-            "environment variable CC, or use auto"
+            f"{done.stderr.strip()[-300:] or 'no message'}; name another compiler in "
+            "the environment variable CC, or use auto"
         )
