@@ -25,6 +25,7 @@ from dfl_unlearn.data.formats.search_path_and_subsets import (
 )
 from dfl_unlearn.errors import (
     DataError,
+    DependencyError,
     InputFileError,
     MissingDataError,
     TorchvisionBuildError,
@@ -394,9 +395,20 @@ def _import_torchvision_datasets() -> Any:
     return found
 
 
+def _require_private_name(original: type, name: str) -> None:
+    """Raise if overriding ``name`` would no longer keep torchvision from unpickling."""
+    if not hasattr(original, name):
+        raise DependencyError(
+            f"torchvision: must have {original.__name__}.{name}, which is replaced to "
+            "skip unverified pickle files, got a version without it; pip install "
+            "'torchvision<0.30'"
+        )
+
+
 def _idx_dataset_class(loader: str) -> Any:
     """Return torchvision's class, with loading of legacy pickles disabled."""
     original: Any = getattr(_import_torchvision_datasets(), loader)
+    _require_private_name(original, "_check_legacy_exist")
 
     class Raw(original):  # type: ignore[misc]
         def _check_legacy_exist(self) -> bool:
@@ -424,5 +436,6 @@ def _verified_dataset_class(images: _ColourImages) -> Any:
             for split, file in zip(("train", "test"), files, strict=True)
         }
     else:
+        _require_private_name(original, "_load_meta")
         Verified.train_list, Verified.test_list = files[:-1], files[-1:]
     return Verified

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from ipaddress import IPv6Address, ip_address
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,8 @@ from dfl_unlearn.errors import (
 _log = logging.getLogger(__name__)
 
 OLDEST = (2, 52)
+_INSTALL = "pip install 'ray>=2.52,<2.62'"
+_PATCHED = ("services.start_api_server", "utils.set_sigterm_handler", "ray_constants")
 
 # Read by Ray on import or start-up; see ``temporary_ray_env_vars`` for precedence.
 _ENVIRONMENT = {
@@ -182,6 +185,14 @@ def _import_ray() -> Any:
     _prepared.append(True)
     ray = import_library("ray", "the engine 'ray'")
     check_ray_supports_token_auth(ray.__version__)
+    for name in _PATCHED:
+        try:
+            attrgetter(f"_private.{name}")(ray)
+        except AttributeError as error:
+            raise RayVersionError(
+                f"ray: must have _private.{name}, which is replaced for a safe start, "
+                f"got {ray.__version__} without it; {_INSTALL}"
+            ) from error
     return ray
 
 
@@ -415,7 +426,7 @@ def check_ray_supports_token_auth(version: str) -> None:
     if (int(parts[0]), int(parts[1])) < OLDEST:
         raise RayVersionError(
             f"ray: must be {'.'.join(map(str, OLDEST))} or later, got {version}; older "
-            "ones let anyone who reaches a port run code: pip install -U ray"
+            f"ones let anyone who reaches a port run code: {_INSTALL}"
         )
 
 

@@ -1,0 +1,46 @@
+"""A library that lacks a private name which the package replaces is refused."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from dfl_unlearn.data.formats import mnist_cifar
+from dfl_unlearn.engine.ray import runtime
+from dfl_unlearn.errors import DependencyError, RayVersionError
+
+CIFAR = SimpleNamespace(loader="CIFAR10", digests={})
+
+
+@pytest.mark.parametrize("lost", ["start_api_server", "set_sigterm_handler"])
+def test_a_ray_without_a_patched_function_is_not_started(lost, monkeypatch):
+    module = SimpleNamespace(start_api_server=None, set_sigterm_handler=None)
+    delattr(module, lost)
+    private = SimpleNamespace(services=module, utils=module, ray_constants=module)
+    ray = SimpleNamespace(__version__="2.99.0", _private=private, is_initialized=bool)
+    monkeypatch.setitem(sys.modules, "ray", ray)
+    monkeypatch.setattr(runtime, "_prepared", [])
+    message = rf"{lost}.*got 2\.99\.0 without it; pip install 'ray>="
+    with pytest.raises(RayVersionError, match=message), runtime.ray_session(1):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("loader", "method", "subclass"),
+    [
+        (
+            "MNIST",
+            "_check_legacy_exist",
+            lambda: mnist_cifar._idx_dataset_class("MNIST"),
+        ),
+        ("CIFAR10", "_load_meta", lambda: mnist_cifar._verified_dataset_class(CIFAR)),
+    ],
+)
+def test_a_torchvision_that_would_unpickle_unverified_files_is_refused(
+    loader, method, subclass, monkeypatch
+):
+    datasets = pytest.importorskip("torchvision.datasets")
+    assert method in vars(subclass())
+    monkeypatch.delattr(getattr(datasets, loader), method)
+    with pytest.raises(DependencyError, match=f"must have {loader}.{method}"):
+        subclass()
