@@ -36,14 +36,15 @@ NO_PAGES = {"figures": [], "html": False}
 
 def grown(cls, name="later", default=3):
     """The class of a later version, which has one more field."""
-    return make_dataclass(
+    later = make_dataclass(
         cls.__name__,
         [(name, type(default), default)],
         bases=(cls,),
         frozen=True,
         kw_only=True,
-        namespace={"__module__": cls.__module__},
     )
+    later.__module__ = cls.__module__
+    return later
 
 
 @pytest.mark.parametrize("cls", [SimulationConfig, NewtonFisher])
