@@ -6,10 +6,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
-from numpy.linalg import lapack_lite
 
 _LIMIT: ContextVar[int | None] = ContextVar("_LIMIT", default=None)
 BLAS_FIELDS = ("internal_api", "version", "architecture", "num_threads")
@@ -67,10 +68,9 @@ def _is_used_in_training(blas: str) -> bool:
     """
     if sys.platform == "win32":
         return "numpy.libs" in blas
-    linked = _symbol_addresses(lapack_lite.__file__) | _symbol_addresses(
-        torch._C.__file__
-    )
-    return not linked.isdisjoint(_symbol_addresses(blas))
+    modules = [*Path(np.linalg.__file__).parent.glob("*.so"), torch._C.__file__]
+    own = _symbol_addresses(blas)
+    return any(own & _symbol_addresses(str(module)) for module in modules)
 
 
 def _symbol_addresses(path: str) -> set[int | None]:
