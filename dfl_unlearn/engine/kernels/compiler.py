@@ -42,7 +42,8 @@ class BuiltLibrary(NamedTuple):
 
 
 _BUILT: dict[str, BuiltLibrary] = {}  # by dtype
-_WARNED: list[bool] = []
+FALLBACK_CAUSE: list[str] = []
+"""Why the C kernels cannot be used, once this process has warned of it."""
 
 
 def _compiler_command() -> list[str]:
@@ -125,20 +126,22 @@ def is_library_available(dtype: str) -> bool:
     try:
         load_library(dtype)
     except DependencyError as error:
-        _warn_once_of_fallback(error)
+        warn_once_of_fallback(
+            " ".join(str(error).removesuffix(", or use auto").split())
+        )
         return False
     return True
 
 
-def _warn_once_of_fallback(error: DependencyError) -> None:
+def warn_once_of_fallback(cause: str) -> None:
     """Log a warning; the results are correct, so ``-W error`` must not end the run."""
-    if not _WARNED:
-        _WARNED.append(True)
+    if not FALLBACK_CAUSE:
+        FALLBACK_CAUSE.append(cause)
         _log.warning(
             "the C kernels cannot be used, so large rounds take about 1.2 to 10 times "
             "as long. They need gcc or clang (Debian: apt install gcc; macOS: "
             "xcode-select --install). Cause: %s",
-            " ".join(str(error).removesuffix(", or use auto").split()),
+            cause,
         )
 
 

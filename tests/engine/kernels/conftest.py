@@ -9,7 +9,7 @@ def no_memory_of_compilers(monkeypatch):
 
     def forget():
         monkeypatch.setattr(compiler, "_BUILT", {})
-        monkeypatch.setattr(compiler, "_WARNED", [])
+        monkeypatch.setattr(compiler, "FALLBACK_CAUSE", [])
         for known in (
             compiler.compiler_version,
             compiler.load_library,
