@@ -4,12 +4,14 @@ NFS renames such a file to ``.nfsXXXX``. A bindfs mount does the same, with the 
 ``.fuse_hiddenXXXX``.
 """
 
+import errno
 import logging
 import os
 import shutil
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import psutil
 import pytest
@@ -26,7 +28,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn._core.crash_test_hook import FAULT
-from dfl_unlearn.errors import StoreWriteError
+from dfl_unlearn.errors import InputFileError, StoreWriteError
 from dfl_unlearn.simulation.folder.event_log import LOG, read_intact_log_records
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.storage.erasure import RECEIPT
@@ -113,6 +115,23 @@ def test_erasure_deletes_the_copies_that_a_crashed_nfs_client_left(tmp_path):
         (run.folder / name).write_text("from before the request")
     assert sorted(run.erase().deleted) == copies
     assert hidden(run.folder) == [".nfs-notes"]
+
+
+@pytest.mark.parametrize("number", [errno.ENOENT, errno.ESTALE])
+def test_a_file_that_is_being_replaced_is_read_again(tmp_path, monkeypatch, number):
+    folder = RunFolder.create(tmp_path, "run")
+    folder.write_text("note", "new")
+    read, failures = Path.read_bytes, [OSError(number, os.strerror(number))] * 2
+
+    def read_while_replaced(path):
+        if failures:
+            raise failures.pop()
+        return read(path)
+
+    monkeypatch.setattr(Path, "read_bytes", read_while_replaced)
+    assert folder.read_text("note") == "new"
+    with pytest.raises(InputFileError, match="got no such file"):
+        folder.read_text("another")
 
 
 def test_nothing_that_was_read_keeps_a_file_open_or_mapped(tmp_path):

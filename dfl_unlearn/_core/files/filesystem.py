@@ -20,6 +20,7 @@ _UNABLE = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EN
 _NO_LOCKS = _UNABLE | {errno.ENOLCK}
 _NO_LINKS = getattr(os, "O_NOFOLLOW", 0)
 _BINARY = getattr(os, "O_BINARY", 0)  # Windows would translate line ends
+_RETRIES = 10
 _said: set[str] = set()
 _OF_FILE_MANAGERS = (
     ".ds_store",
@@ -55,6 +56,22 @@ def open_file(path: str | Path, flags: int, mode: int = 0o644) -> int:
             "does not support permissions: other users may read private files", path
         )
     return handle
+
+
+def read_file(path: Path) -> bytes:
+    """Return the content of a file that another process may be replacing.
+
+    On NFS and FUSE, the file can seem stale or missing meanwhile. Listing its folder
+    waits for the renaming, and tells whether it is really missing.
+    """
+    for _ in range(_RETRIES):
+        try:
+            return path.read_bytes()
+        except OSError as error:
+            replaced = error.errno in (errno.ENOENT, errno.ESTALE)
+            if not replaced or path.name not in os.listdir(path.parent):
+                raise
+    return path.read_bytes()
 
 
 def folder_entries(folder: Path) -> list[Path]:

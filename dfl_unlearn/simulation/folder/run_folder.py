@@ -35,6 +35,7 @@ from dfl_unlearn._core.files.filesystem import (
     is_flush_deferred,
     lock,
     open_file,
+    read_file,
     sync_folder,
     warn_no_locks,
 )
@@ -242,7 +243,7 @@ class RunFolder:
         """
         place = self.path(rel)
         try:
-            return place.read_bytes()
+            return read_file(place)
         except OSError as error:
             raise InputFileError(
                 f"{place}: must be a readable file, got {cause(error)}; the run "
