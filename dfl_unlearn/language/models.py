@@ -21,6 +21,7 @@ from torch.func import functional_call
 from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import (
@@ -484,7 +485,7 @@ def _parameter_dtype(named: Mapping[str, Tensor]) -> torch.dtype:
 def free_folder(folder: str | Path) -> Path:
     """Return a folder's path; reject a folder that is not empty."""
     place = Path(folder)
-    if place.exists() and (not place.is_dir() or any(place.iterdir())):
+    if place.exists() and (not place.is_dir() or folder_entries(place)):
         raise InvalidArgumentError(
             f"folder: must be empty or not exist, got {folder}; name another one, "
             "nothing is overwritten"

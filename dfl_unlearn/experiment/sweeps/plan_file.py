@@ -9,6 +9,7 @@ from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import to_json, write_file
+from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn._core.settings_serialization import MEANT
 from dfl_unlearn.errors import (
     ConfigMismatchError,
@@ -139,12 +140,12 @@ def _first_foreign_entry(root: Path) -> str:
     if root.exists() and not root.is_dir():
         return "a file"
     begun = {"lock", "log.jsonl", "cases", INDEX}
-    names = sorted(p.name for p in root.iterdir()) if root.is_dir() else []
+    names = [p.name for p in folder_entries(root)] if root.is_dir() else []
     others = [n for n in names if n not in begun and ".tmp-" not in n]
     if (
         "cases" in names
         and (root / "cases").is_dir()
-        and any((root / "cases").iterdir())
+        and folder_entries(root / "cases")
     ):
         others.append("cases")
     return others[0] if others else ""

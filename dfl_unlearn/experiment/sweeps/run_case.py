@@ -16,6 +16,7 @@ from dfl_unlearn._core.files.deferred_flush import (
     may_have_lost_writes,
     quarantine_folder,
 )
+from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.errors import ConfigMismatchError, InputFileError
 from dfl_unlearn.experiment import (
@@ -129,7 +130,7 @@ def _remove_unstarted_case(folder: Path) -> None:
         return
     more = [
         path.name
-        for path in folder.iterdir()
+        for path in folder_entries(folder)
         if path.name not in _BEFORE and ".tmp-" not in path.name
     ]
     if more:

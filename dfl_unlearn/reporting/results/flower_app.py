@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import writing
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.errors import (
     AppError,
@@ -293,7 +294,7 @@ def check_output_folder(path: Path, *, shared: bool = False) -> None:
         return
     elif path.is_symlink():
         got = "a symbolic link"
-    elif any(file.name != "lock" for file in path.iterdir()):
+    elif any(file.name != "lock" for file in folder_entries(path)):
         got = "one with files"
     else:
         return
