@@ -267,7 +267,8 @@ def kept(
     import transformers
 
     named = [repr(model.texts), *map(str, rests[1:])]
-    named += [torch.__version__, transformers.__version__, Path(rests[0]).read_text()]
+    source = Path(rests[0]).read_text("utf-8")
+    named += [torch.__version__, transformers.__version__, source]
     digest = sha256(json.dumps(named).encode()).hexdigest()[:16]
     root = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
     place = root / "dfl_unlearn" / "language" / f"{digest}.safetensors"
