@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 from dfl_unlearn._core import graceful_shutdown
 from dfl_unlearn._core.files.temp_folder import make_socket_folder, socket_path_fits
 from dfl_unlearn._core.progress import relay_progress
+from dfl_unlearn.engine.kernels import compiler
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.experiment.sweeps.case_serialization import Receiver, Task
 from dfl_unlearn.experiment.sweeps.failure_log import Failure
@@ -245,6 +246,9 @@ def _receive_result(worker: _Worker) -> CaseResult | None:
     if isinstance(answer, str):
         worker.progress = answer
         return None
+    if isinstance(answer, dict):
+        compiler.warn_once_of_fallback(answer["fallback"])
+        return None
     worker.ready, worker.case = True, None
     if case is None:
         return None
@@ -314,6 +318,8 @@ def _worker_loop(pipe: Connection, environment: dict[str, str]) -> None:
                 arguments, new = json.loads(pipe.recv_bytes())
                 inputs = {key: pipe.recv_bytes() if new[key] else None for key in new}
                 answer = receiver.run(arguments, inputs)
+                for cause in compiler.FALLBACK_CAUSE:  # a worker's log is not shown
+                    pipe.send_bytes(json.dumps({"fallback": cause}).encode())
                 pipe.send_bytes(json.dumps(answer).encode())
     except graceful_shutdown.StoppedError as stop:
         sys.exit(stop.exit_code)
