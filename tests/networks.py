@@ -1,7 +1,7 @@
 """The oracles' networks as the package's own objects, and tiny ones for speed."""
 
 import os
-import shutil
+import subprocess
 from dataclasses import replace
 
 import networkx as nx
@@ -23,7 +23,9 @@ from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.schedules import TopologySequence
 
 needs_a_compiler = pytest.mark.skipif(
-    shutil.which(os.environ.get("CC", "cc")) is None, reason="no C compiler here"
+    # Without the developer tools, macOS has a cc that fails.
+    subprocess.getstatusoutput(f"{os.environ.get('CC') or 'cc'} --version")[0] != 0,
+    reason="no C compiler here",
 )
 
 

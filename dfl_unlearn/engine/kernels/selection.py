@@ -33,7 +33,11 @@ from dfl_unlearn.engine.kernels.loops.gradient_check import (
     kernel_speeds_up_a_layer,
 )
 from dfl_unlearn.engine.kernels.loops.recurrent import supported_lstm_layers
-from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.errors import (
+    DependencyError,
+    InvalidArgumentError,
+    UnsupportedModelError,
+)
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.layer_tracer import is_stateless, trace_training_step
 from dfl_unlearn.models.sequential.layer_list import LayerKind, LayerProgram
@@ -290,6 +294,8 @@ def _passes_trial(
         return kernel_speeds_up_a_layer(name, data, model) or or_idle
     except UnsupportedModelError as error:
         _log.debug("kernel %s: not for this model (%s)", name, error)
+        if isinstance(error.__cause__, DependencyError):  # the step needs the C library
+            _has_avx_c_library(SimulationConfig(dtype="float32"))  # warns of its cost
         return False
 
 

@@ -80,7 +80,9 @@ def kernel_of(run):
         (own(nn.Linear(64, 10), nn.Tanh()), "loop", "compiled", "stacked"),
         (own(nn.Dropout(), nn.Linear(64, 10)), "loop", "compiled", "vmap"),
         (recurrent(nn.GRU), "loop", "vmap", "vmap"),
-        (recurrent(nn.LSTM), "loop", "recurrent", "loop"),
+        pytest.param(
+            recurrent(nn.LSTM), "loop", "recurrent", "loop", marks=needs_a_compiler
+        ),
         (own(Between(nn.Tanh(), lambda x: x if x.any() else -x)), *["loop"] * 3),
     ],
 )
@@ -101,6 +103,19 @@ def test_the_kernel_follows_model_and_round(
     )
     monkeypatch.setattr(selection, "is_library_available", lambda _: False)
     assert chosen(LARGE) == without_a_compiler
+
+
+@chooses_compiled
+@pytest.mark.parametrize(
+    ("model", "warnings"),
+    [(zoo("small-cnn"), 1), (recurrent(nn.LSTM), 1), (recurrent(nn.GRU), 0)],
+)
+def test_a_missing_compiler_is_reported_if_it_changes_the_kernel(
+    model, warnings, no_memory_of_compilers, monkeypatch, caplog
+):
+    monkeypatch.setenv("CC", "no-such-compiler")
+    selection.with_auto_kernel_resolved(DATA, model, LARGE)
+    assert caplog.text.count("C kernels cannot be used") == warnings
 
 
 @needs_a_compiler
