@@ -69,6 +69,7 @@ from dfl_unlearn.models.modules.output_to_logits import (
     Meaning,
     SingleOutput,
     extract_logits,
+    has_selected_logits,
     select_logits,
 )
 from dfl_unlearn.models.modules.pretraining_assumptions import (
@@ -385,6 +386,11 @@ class FlatModel:
 
     def with_earlier_rules(self) -> "FlatModel":
         """Return a copy for a run of an earlier version; see ``earlier_rules``."""
+        if has_selected_logits(self._module):
+            _log.warning(
+                "logits: is ignored for a run of version 0.2.0 or earlier, which "
+                "trained a tuple's first element; only a new run uses it"
+            )
         earlier = copy.copy(self)
         earlier._module = with_earlier_rules(self._module)
         earlier._loss, earlier._tried = self._loss and self._loss.unreduced(), None

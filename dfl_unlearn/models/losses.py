@@ -145,9 +145,9 @@ class CustomLoss:
         return getattr(getattr(loss, "loss", loss), "reduction", None) == "sum"
 
     def unreduced(self) -> "CustomLoss":
-        """Return a copy whose batch loss is the mean of the unreduced losses."""
+        """Return a copy that trains by the mean of the unreduced losses."""
         loss = copy.copy(self)
-        loss._reduced, loss.coupling = None, ""
+        loss.coupling = ""
         return loss
 
     def raw(self, outputs: Tensor, labels: Tensor, *, reduce: bool = False) -> Tensor:

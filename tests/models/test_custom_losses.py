@@ -57,6 +57,8 @@ def ranking(outputs, targets):
         (nn.CrossEntropyLoss(label_smoothing=0.1), False),
         (nn.CrossEntropyLoss(WEIGHTS, reduction="none"), False),
         (nn.CrossEntropyLoss(torch.ones(3) / 7), True),
+        (nn.CrossEntropyLoss(torch.tensor([0.1, 0.2, 3.0])), True),
+        (nn.CrossEntropyLoss(torch.tensor([1.0, 0.5, 1.5])), True),
         (nn.MultiMarginLoss(), False),
         (lambda z, y: F.cross_entropy(z, y, reduction="none").sqrt(), False),
         (nn.CrossEntropyLoss(WEIGHTS), True),

@@ -14,7 +14,7 @@ fire in at least 95 % of 20 seeds and to stay silent in all of them without the 
   transport check, which can only be as honest as the stamp. The guesser of worlds finds
   it as long as the old model moves the network by more than the noise, or the peers
   apart from each other, as here; below it nobody does.
-* Batch-norm statistics cannot carry the forgotten rows: such a model is refused.
+* Batch-norm statistics cannot carry the forgotten rows: these are in no batch.
 """
 
 import pytest
@@ -24,8 +24,7 @@ from mutations.planted import BUGS, GUESS
 from noises import noise_of
 from torch import nn
 
-from dfl_unlearn.errors import UnsupportedModelError
-from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn import ForgetRequest, LocalSteps, PeerData, SimulationConfig, simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,

@@ -94,8 +94,12 @@ class ModelDryRun:
         if (loss := self.model._loss) is not None:
             with _suppress_warnings():
                 probe_loss(loss, outputs, self.labels, self.num_classes)
-            if self.model.follows_earlier_rules:
+            if self.model.follows_earlier_rules and loss.coupling:
                 loss.coupling = ""
+                _log.warning(
+                    "loss: stays the mean of its unreduced values, with which version "
+                    "0.2.0 or earlier trained this run; only a new run follows PyTorch"
+                )
         self._check_backward_pass(params.double())
         if self.model.only_float32:
             _log.info(

@@ -78,14 +78,17 @@ def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
             )
             if callable(reset):
                 reset()
-            if not follows_earlier_rules(module):
+            if is_adapter(layer) and not follows_earlier_rules(module):
                 _reset_adapters(layer)
+
+
+def is_adapter(layer: nn.Module) -> bool:
+    """Return whether a layer is one of peft's."""
+    return type(layer).__module__.startswith("peft.tuners.")
 
 
 def _reset_adapters(layer: nn.Module) -> None:
     """Initialize a layer of peft as that library does, so that it changes nothing."""
-    if not type(layer).__module__.startswith("peft.tuners."):
-        return
     for name in filter(re.compile(r"reset_\w+_parameters").fullmatch, dir(type(layer))):
         reset = getattr(layer, name)
         for adapter in getattr(layer, "active_adapters", ()):

@@ -86,9 +86,13 @@ def _probe_batches(
     if labels.is_floating_point():
         uniform = torch.rand(shape, generator=generator, dtype=labels.dtype)
         targets = [uniform, uniform.round(), 1 + 10 * uniform]
-    else:  # every class occurs, and some more often than others
-        order = torch.randperm(math.prod(shape), generator=generator)
-        targets = [(order % max(num_classes, 2)).view(shape)]
+    else:  # class weights may sum to the batch size in one batch, but not in all
+        classes = max(num_classes, 2)
+        every = (
+            torch.randperm(math.prod(shape), generator=generator).view(shape) % classes
+        )
+        drawn = torch.randint(classes, shape, generator=generator)
+        targets = [every, drawn, drawn.minimum(every), torch.zeros_like(every)]
     normal = torch.randn(rows, *outputs.shape[1:], generator=generator)
     return product([normal, normal.sigmoid()], targets)
 

@@ -63,6 +63,11 @@ def select_logits(module: nn.Module, logits: int | str) -> None:
     vars(module)[_SELECTED] = logits
 
 
+def has_selected_logits(module: nn.Module) -> bool:
+    """Return whether ``select_logits`` was called."""
+    return _SELECTED in vars(module)
+
+
 def extract_logits(answer: Any, module: nn.Module) -> Tensor:
     """Extract the logits from a module's return value.
 
@@ -79,7 +84,7 @@ def extract_logits(answer: Any, module: nn.Module) -> Tensor:
         parts = answer
     elif isinstance(answer, tuple | list):
         parts = dict(enumerate(answer))
-    choice = vars(module).get(_SELECTED)
+    choice = None if follows_earlier_rules(module) else vars(module).get(_SELECTED)
     if isinstance(choice, int):
         values = list(parts.values())
         logits = values[choice] if -len(values) <= choice < len(values) else None

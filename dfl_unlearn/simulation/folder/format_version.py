@@ -26,6 +26,8 @@ INPUTS = "inputs"
 """Key in a data entry that describes a sample's inputs, if there are several."""
 COUNTED = "labels_counted"
 """Key in a ``RETAINED`` entry whose layout has source positions and checksums."""
+RULES = "module_rules"
+"""Key of a run on a user's module: whether version 0.2.0 would train it differently."""
 ERASED, ERASING = "erased", "erasing"
 """Keys of the number of erased requests, and of the personal state's former digest."""
 ERASED_STATE = "erased_state"
@@ -45,7 +47,7 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     data = set(manifest["data"])
     if RECORDS in data or COUNTED in manifest["data"].get(RETAINED, ()):
         return {**manifest, "format": 4}
-    if INPUTS in data or EVENTS in manifest["info"]:
+    if INPUTS in data or EVENTS in manifest["info"] or manifest.get(RULES):
         return {**manifest, "format": 4}
     if manifest.get(JOINS) or manifest["info"].get(IMPORTED):
         return {**manifest, "format": 3}

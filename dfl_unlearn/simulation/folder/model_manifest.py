@@ -27,7 +27,13 @@ from dfl_unlearn.models.linearized_model import (
     Origin,
     implied_weight_provenance,
 )
+from dfl_unlearn.models.modules.earlier_rules import with_earlier_rules
+from dfl_unlearn.models.modules.initialization import is_adapter
+from dfl_unlearn.models.modules.output_to_logits import has_selected_logits
+from dfl_unlearn.models.modules.unwrapping import unwrap_module
+from dfl_unlearn.models.modules.validation import has_dropout
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.folder.format_version import RULES
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 START = "start.safetensors"
@@ -56,6 +62,21 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
     return start
 
 
+def module_rules_entry(model: FlatModel) -> dict[str, bool]:
+    """Return the manifest's entry for a user's module; see ``earlier_rules``."""
+    if not _is_custom_module(model) or model.follows_earlier_rules:
+        return {}
+    module = next(model.modules())[1]
+    differs = (
+        model.coupling
+        or model.own_score
+        or has_selected_logits(module)
+        or (model.random and not has_dropout(module))
+        or any(map(is_adapter, module.modules()))
+    )
+    return {RULES: bool(differs)}
+
+
 def read_model(
     folder: RunFolder,
     manifest: Mapping[str, Any],
@@ -64,6 +85,11 @@ def read_model(
 ) -> FlatModel:
     """Rebuild a run's model with its original initial parameters."""
     recipe, start = manifest["model"], _read_initialization(folder, manifest)
+    if recipe is None and RULES not in manifest:
+        if isinstance(model, nn.Module):
+            model = with_earlier_rules(unwrap_module(model))
+        elif isinstance(model, FlatModel) and _is_custom_module(model):
+            model = model.with_earlier_rules()
     if recipe is not None and recipe["use"] == NAME:
         found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
     else:

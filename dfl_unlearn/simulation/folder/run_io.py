@@ -99,6 +99,7 @@ from dfl_unlearn.simulation.folder.joined_peers import (
     write_join,
 )
 from dfl_unlearn.simulation.folder.model_manifest import (
+    module_rules_entry,
     read_model,
     write_initial_params,
 )
@@ -612,6 +613,7 @@ def initial_manifest(
         "training": config_to_dict(config),
         "data": data_entry(data),
         "model": None if model.recipe is None else dict(model.recipe),
+        **module_rules_entry(model),
         "topology": topology_entry(topology),
         "record": None,
         "forgotten": [],

@@ -1,0 +1,75 @@
+"""A run that version 0.2.0 stored goes on as it was trained."""
+
+import json
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+
+from dfl_unlearn import (
+    FlatModel,
+    PeerData,
+    SimulationConfig,
+    load_run,
+    resume,
+    simulate,
+)
+
+CONFIG = SimulationConfig(rounds=4)
+WEIGHTS = torch.tensor([0.1, 0.2, 3.0])
+
+
+class Net(nn.Linear):
+    def __init__(self, answer):
+        torch.manual_seed(0)
+        super().__init__(10, 3)
+        self.answer = answer
+
+    def forward(self, x):
+        return self.answer(self, super().forward(x))
+
+
+def plain(loss="cross-entropy"):
+    return FlatModel.from_module(Net(lambda _, z: z), loss)
+
+
+# The user's model, and one that trains today as that one did then.
+MODELS = {
+    "class weights": (
+        lambda: plain(nn.CrossEntropyLoss(WEIGHTS)),
+        lambda: plain(nn.CrossEntropyLoss(WEIGHTS, reduction="none")),
+    ),
+    "tuple": (lambda: Net(lambda _, z: (z, 2 * z)), plain),
+    "training mode": (lambda: Net(lambda net, z: z * (1 + net.training)), plain),
+}
+
+
+def manifest_of(folder):
+    return json.loads((folder / "manifest.json").read_text())
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_run_without_the_entry_keeps_the_earlier_rules(name, tmp_path):
+    users, equivalent = MODELS[name]
+    data = PeerData.load("gaussian-classes", peers=3)
+    simulate(
+        "ring", data, equivalent(), replace(CONFIG, rounds=2), folder=tmp_path / "a"
+    )
+    manifest = manifest_of(tmp_path / "a")
+    assert manifest.pop("module_rules") is False
+    assert manifest["format"] < 4
+    (tmp_path / "a" / "manifest.json").write_text(json.dumps(manifest))
+    resumed = resume(tmp_path / "a", rounds=3, model=users())
+    resumed.save(tmp_path / "b")
+    continued = load_run(tmp_path / "b", model=users()).train(1)
+    expected = simulate("ring", data, equivalent(), CONFIG)
+    assert continued.state.params.equal(expected.state.params)
+
+
+def test_version_0_2_0_cannot_open_a_run_that_it_would_train_differently(tmp_path):
+    data, users = PeerData.load("gaussian-classes", peers=3), MODELS["class weights"][0]
+    simulate("ring", data, users(), replace(CONFIG, rounds=2), folder=tmp_path)
+    assert manifest_of(tmp_path)["format"] == 4
+    resumed = resume(tmp_path, rounds=4, model=users())
+    assert resumed.digest == simulate("ring", data, users(), CONFIG).digest
