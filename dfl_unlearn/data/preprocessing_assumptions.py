@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.fitted_transform import inputs_digest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import find
 from dfl_unlearn.data.table_preprocessing import (
@@ -47,6 +48,13 @@ def largest_second_moment(data: PeerData, batch: int) -> float:
 
 def restandardized(data: PeerData, wanted: TablePreprocessing) -> PeerData:
     """Return a table's data under other statistics; unchanged without raw values."""
+    if wanted.raw is not None and wanted.before_features and data.transform:
+        table, extract = wanted.before_features
+        batches = data.store, data.test, *(data.own_tests or ())
+        if data.transform.result == inputs_digest(*batches):  # not changed since
+            plain = replace(wanted, before_features=None)
+            again: PeerData = extract(restandardized(table, plain))
+            return again
     if wanted.raw is None or data.extractor is not None or data.backdoor is not None:
         return data
     train, test = wanted.raw

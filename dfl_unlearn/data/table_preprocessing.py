@@ -4,7 +4,7 @@ The statistics come from the test samples, which no peer trains on, so no forgot
 training sample enters them. The exceptions are in ``data.preprocessing_assumptions``.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -44,6 +44,8 @@ class TablePreprocessing:
         labels: The label columns.
         raw: The training and the test set in source order, with only the numeric
             columns, before standardization; None if they are no longer known.
+        before_features: After ``with_features``, the data that it was given, and a
+            function that repeats it on other data.
     """
 
     statistics: Statistics
@@ -52,6 +54,9 @@ class TablePreprocessing:
     inputs: tuple[Input | None, ...] = field(default=(), repr=False)
     labels: tuple[str, ...] = ()
     raw: tuple[TensorBatch, TensorBatch] | None = field(default=None, repr=False)
+    before_features: tuple[Any, Callable[[Any], Any]] | None = field(
+        default=None, repr=False
+    )
 
     @property
     def numeric(self) -> dict[str, int]:

@@ -7,6 +7,7 @@ rather than measured. The last feature is a constant that acts as a bias.
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -119,6 +120,9 @@ def replace_with_features(
     if data.recipe is not None and extractor.again is not None and public is None:
         recipe = {**data.recipe, "features": resolved.recipe()}
     given = None if public is None else centre
+    if (table := data.preprocessing) is not None:
+        repeat = partial(replace_with_features, options=options, own=own, public=public)
+        table = replace(table, before_features=(data, repeat))
     return replace(
         data,
         store=store,
@@ -133,6 +137,7 @@ def replace_with_features(
         feature_map=None if recipe else _feature_map_hash(resolved, own, given),
         texts=False,
         transform=fitted,
+        preprocessing=table,
         records=with_checksums(data),
     )
 

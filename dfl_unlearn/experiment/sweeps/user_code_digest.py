@@ -132,7 +132,10 @@ class _Digester:
         if isinstance(value, PeerData):
             yield from _data_parts(value)
         elif is_dataclass(value):
-            yield from (getattr(value, f.name, None) for f in fields(value))
+            own_fields = (
+                f for f in fields(value) if f.name != "before_features" or not ours
+            )
+            yield from (getattr(value, f.name, None) for f in own_fields)
         elif hasattr(value, "__dict__") and (
             isinstance(value, nn.Module | FlatModel)
             or own
