@@ -41,6 +41,7 @@ from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
     applied_request_to_dict,
+    read_manifest,
     read_manifest_and_state,
     read_run,
     read_verified_personal_state,
@@ -60,6 +61,7 @@ from dfl_unlearn.unlearning.storage.attempt_folders import (
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 _JOINT = ("joint", "view_joint", "transcript")
+_STATE = "state.safetensors"
 
 
 def save_outcome(outcome: Outcome, folder: str | Path) -> Path:
@@ -84,7 +86,7 @@ def _save(outcome: Outcome, folder: RunFolder) -> str:
 def load_outcomes(run: TrainedRun) -> list[Outcome]:
     """Load the outcomes of attempts on a run's current state, oldest first.
 
-    Attempts on a state that a committed request has replaced are omitted.
+    Attempts that preceded a committed request are omitted, and so is that request.
     """
     if run.folder is None:
         raise MissingInputError(
@@ -92,9 +94,17 @@ def load_outcomes(run: TrainedRun) -> list[Outcome]:
         )
     folder = RunFolder(run.folder)
     present = state_digest(run.state)
+    with reraise_as_corruption(folder.path("manifest.json")):
+        committed = read_manifest(folder).get(
+            "committed", ()
+        )  # absent in older folders
+        # A request may leave the state as it is. Its commit removes the trials' states.
+        applied = {entry["at"] for entry in committed if entry["base"] == present}
     found = []
     for place in folder.path("outcomes").glob("*/outcome.json"):
         at = f"outcomes/{place.parent.name}"
+        if at in applied or (applied and not place.with_name(_STATE).exists()):
+            continue
         with reraise_as_corruption(place):
             known = folder.read_json(f"{at}/outcome.json")
             if known["base"] == present:
@@ -196,6 +206,11 @@ def commit_outcome(
         PrivacyLedger.load(
             folder.path(f"{place}/{LEDGER}"), expected_head=outcome.ledger.head
         )
+        outdated = []
+        if after["state"] == state_digest(present):  # trials would seem to be current
+            states = folder.path("outcomes").glob(f"*/{_STATE}")
+            trials = (f"outcomes/{file.parent.name}" for file in states)
+            outdated = [f"{at}/{_STATE}" for at in sorted(trials) if at != place]
         record_commit_intent(
             folder,
             manifest,
@@ -204,7 +219,7 @@ def commit_outcome(
             detail=f"{outcome.request.request_id} by {outcome.label}",
             keep_checkpoints=keep_checkpoints,
             add=files,
-            remove=_uncovered_releases(outcome, folder, place),
+            remove=[*_uncovered_releases(outcome, folder, place), *outdated],
         )
         finish_commit(folder)
     return read_run(folder.root, data=outcome.run.data, model=outcome.run.model)
@@ -256,6 +271,7 @@ def _check_not_stale(
     if (
         state_digest(present) != state_digest(outcome.run.state)
         or outcome.ledger.entries[: len(head)] != head
+        or len(manifest.get("carried_out", ())) > len(outcome.run.carried_out)
         or manifest["info"].get(HELD_OUT) != outcome.run.info.get(HELD_OUT)
     ):
         raise RefusedError(
