@@ -7,11 +7,11 @@ files, case names, noise keys and comparisons as an earlier version. This implie
 rules:
 
 - The default of a later field never changes. New behaviour needs a new value or a new
-  field.
+  field. Any other changed default is listed in ``CHANGED_DEFAULTS``.
 - If that default behaves differently from the first release, the field is always
-  stored, and a file without it keeps its original meaning (see ``MEANT``). A protocol
-  instead omits such a field at its original value, so that its stored form, which
-  identifies attempts and seeds their noise, stays the same.
+  stored, and a file without it keeps its original meaning (``implied_defaults``). A
+  protocol instead omits such a field at its original value, so that its stored form,
+  which identifies attempts and seeds their noise, stays the same.
 """
 
 import json
@@ -24,15 +24,38 @@ from typing import Any
 from dfl_unlearn._core.dataclass_parsing import declared_settings
 from dfl_unlearn.registry import Registry
 
-MEANT: Mapping[str, Mapping[str, Any]] = {
-    "GraphForm": {"order": "name"},
-    "datasets breast-cancer": {"statistics": "train"},
-    "datasets breast-cancer-unit": {"statistics": "all"},
-    "datasets table": {"statistics": "none", "legacy": True, "legacy_cells": True},
-    "partitions lists": {"legacy": True},
-    "FineTune": {"learning_rate": "last"},
+RELEASE = 4
+"""Releases are numbered: 1 and 2 are both called 0.1.0, and 3 is 0.2.0."""
+CHANGED_DEFAULTS: Mapping[int, Mapping[str, Mapping[str, Any]]] = {
+    1: {
+        "GraphForm": {"order": "name"},
+        "datasets arrays": {"map_labels": False},
+        "datasets breast-cancer": {"statistics": "train"},
+        "datasets breast-cancer-unit": {"statistics": "all"},
+        "datasets image-parquet": {"map_labels": False},
+        "NewtonFisher": {"solver": "newton"},
+        "RrDu": {"relearning": "plain"},
+    },
+    2: {
+        "datasets table": {"statistics": "none", "legacy": True},
+        "FineTune": {"learning_rate": "last"},
+    },
+    3: {"datasets table": {"legacy_cells": True}, "partitions lists": {"legacy": True}},
 }
-"""For later fields whose default differs from version 0.1.0: its implied value."""
+"""The settings that restore earlier behaviour, under the last release that had it."""
+UNSTORED = frozenset({"map_labels", "relearning", "solver"})
+"""Those that are not stored at their new default: only the release tells the value."""
+
+
+def release_defaults(kind: str, release: int) -> dict[str, Any]:
+    """Return a release's defaults for a class or registry entry, where they differ."""
+    changes = (CHANGED_DEFAULTS.get(x, {}) for x in range(RELEASE, release - 1, -1))
+    return {k: x for change in changes for k, x in change.get(kind, {}).items()}
+
+
+def implied_defaults(kind: str) -> dict[str, Any]:
+    """Return what the fields that a stored table omits stand for, in any release."""
+    return {k: x for k, x in release_defaults(kind, 1).items() if k not in UNSTORED}
 
 
 def stored_fields(value: Any) -> dict[str, Any]:
@@ -40,7 +63,7 @@ def stored_fields(value: Any) -> dict[str, Any]:
     cls = type(value)
     ours = cls.__module__.startswith("dfl_unlearn.")
     first = _first_release_fields().get(cls.__name__) if ours else None
-    meant = MEANT.get(cls.__name__, {})
+    meant = implied_defaults(cls.__name__)
     return {
         f.name: getattr(value, f.name)
         for f in fields(value)
@@ -53,13 +76,13 @@ def stored_fields(value: Any) -> dict[str, Any]:
 
 
 def implied_legacy_fields(cls: Any, table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the ``MEANT`` values of fields that a stored dataclass omits.
+    """Return the implied values of fields that a stored dataclass omits.
 
     A table that lacks a field of the first release was written by a user, for example
     to override a stored experiment. Nothing is returned for it, so the current defaults
     apply.
     """
-    return dict(MEANT.get(cls.__name__, {})) if _is_stored(cls, table) else {}
+    return implied_defaults(cls.__name__) if _is_stored(cls, table) else {}
 
 
 def with_nested_class_defaults(
@@ -134,15 +157,21 @@ def stored_options(kind: str, entry: Any, given: Mapping[str, Any]) -> dict[str,
         for name, value in given.items()
         if first is None
         or name in first
-        or name in MEANT.get(kind, {})
+        or name in implied_defaults(kind)
         or name not in settings
         or not _strictly_equal(value, settings[name].default)
     }
 
 
-def drop_options_at_legacy_value(kind: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Drop later arguments whose value reproduces the behaviour of version 0.1.0."""
-    first, meant = _first_release_fields().get(kind, frozenset()), MEANT.get(kind, {})
+def drop_options_at_legacy_value(
+    kind: str, given: Mapping[str, Any], *, unstored: bool = False
+) -> dict[str, Any]:
+    """Drop later arguments whose value reproduces the behaviour of version 0.1.0.
+
+    Those in ``UNSTORED`` stay, unless ``unstored`` is set.
+    """
+    first = _first_release_fields().get(kind, frozenset())
+    meant = release_defaults(kind, 1) if unstored else implied_defaults(kind)
     return {
         name: value
         for name, value in given.items()

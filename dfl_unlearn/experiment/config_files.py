@@ -1,7 +1,7 @@
 """Reading of experiments from TOML or JSON, and serialization to plain tables."""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,8 @@ from dfl_unlearn._core.dataclass_parsing import (
 )
 from dfl_unlearn._core.files.config_file import parse_override, read_config_file
 from dfl_unlearn._core.settings_serialization import (
-    MEANT,
+    implied_defaults,
+    release_defaults,
     settings_to_dicts,
     stored_fields,
     stored_options,
@@ -50,6 +51,7 @@ from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.topology.load_and_save import graph_names
 from dfl_unlearn.topology.schedules import schedules
+from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocol_json import REGISTRIES, fill_omitted_fields
 
 _REGISTRIES: dict[Any, Registry[Any]] = {
@@ -89,8 +91,9 @@ def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experime
             f"{where}: must be one experiment, got a sweep; run it with: dfl-unlearn "
             f"sweep {where}, or remove its table [sweep]"
         )
-    if Path(path).name == "config.toml" and Path(path).with_suffix(".json").is_file():
-        table = {"format": FORMAT, **table}  # stored by a run; 0.1.0 wrote no format
+    stored = Path(path).with_suffix(".json").is_file()
+    if Path(path).name == "config.toml" and stored and "format" not in table:
+        table = {"format": FORMAT, **with_release_defaults(table, 1)}  # it wrote none
     for text in overrides:
         keys, value = parse_override(text)
         override(table, keys, value)
@@ -264,36 +267,59 @@ def _with_legacy_defaults(table: Mapping[str, Any], where: str) -> dict[str, Any
             f"{validate.safe_repr(table['format'])}; read it with the version that "
             "wrote it, or omit format in a file that you wrote"
         )
+    # A user may have added a protocol's table, so its own fields decide.
+    inputs = {key: found[key] for key in found if key != "unlearning"}
+    found |= map_sections(inputs, lambda kind, _, own: implied_defaults(kind) | own)
+    return _with_protocols_filled(found, unmerged=False)
+
+
+def with_release_defaults(tables: Mapping[str, Any], release: int) -> dict[str, Any]:
+    """Give the settings that a user's tables omit the defaults of a release."""
+    found = map_sections(
+        tables, lambda kind, _, own: release_defaults(kind, release) | own
+    )
+    return _with_protocols_filled(found, unmerged=True) if release <= 2 else found
+
+
+def _with_protocols_filled(tables: dict[str, Any], *, unmerged: bool) -> dict[str, Any]:
+    if not isinstance(forms := tables.get("unlearning"), list):
+        return tables
+    return tables | {
+        "unlearning": [fill_omitted_fields(x, unmerged=unmerged) for x in forms]
+    }
+
+
+def map_sections(
+    tables: Mapping[str, Any], change: Callable[[str, Any, dict[str, Any]], Any]
+) -> dict[str, Any]:
+    """Change an experiment's tables of graph files, datasets, partitions and protocols.
+
+    ``change`` gets the table's key in ``CHANGED_DEFAULTS``, the class or function that
+    it configures, and the table. Invalid tables are left to the parser.
+
+    Returns:
+        A copy with the changed tables.
+    """
+
+    def changed(registry: Registry[Any], section: Any) -> Any:
+        name = section.get("use") if isinstance(section, dict) else None
+        if not isinstance(name, str) or name not in registry:
+            return section
+        entry = registry.get(name)
+        kind = entry.__name__ if registry is unlearners else f"{registry.kind} {name}"
+        return change(kind, entry, section)
+
+    found = dict(tables)
     topology, data = found.get("topology"), found.get("data")
     if isinstance(topology, dict) and _is_pinned_or_file_graph(topology.get("use")):
-        found["topology"] = {**MEANT.get("GraphForm", {}), **topology}
+        found["topology"] = change("GraphForm", GraphForm, topology)
     if isinstance(data, dict):
-        use = data.get("use")
-        meant = MEANT.get(f"datasets {use}", {}) if isinstance(use, str) else {}
-        found["data"] = with_earlier_inputs({**meant, **data}, always=False)
+        if "partition" in data:
+            data = {**data, "partition": changed(partitions, data["partition"])}
+        found["data"] = changed(datasets, data)
     if isinstance(found.get("unlearning"), list):
-        found["unlearning"] = [
-            fill_omitted_fields(form) for form in found["unlearning"]
-        ]
+        found["unlearning"] = [changed(unlearners, x) for x in found["unlearning"]]
     return found
-
-
-def with_earlier_inputs(data: Any, *, always: bool = True) -> Any:
-    """Return a data section that reads tables and ``lists`` as version 0.2.0 did.
-
-    Unless ``always``, its own settings take precedence.
-    """
-    if not isinstance(data, dict):
-        return data
-    data, partition = dict(data), data.get("partition")
-    if data.get("use") == "table" and (always or "legacy_cells" not in data):
-        data["legacy_cells"] = True
-    if isinstance(partition, dict) and partition.get("use") == "lists":
-        data["partition"] = {
-            **partition,
-            "legacy": always or partition.get("legacy", True),
-        }
-    return data
 
 
 def _is_pinned_or_file_graph(name: object) -> bool:

@@ -5,13 +5,14 @@ from typing import Any
 
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.settings_serialization import (
-    MEANT,
     implied_legacy_fields,
     settings_to_dicts,
     stored_fields,
     with_nested_class_defaults,
 )
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import ReplayDivergedError
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod, methods
@@ -38,11 +39,11 @@ def protocol_of(form: Mapping[str, Any]) -> UnlearningProtocol:
     return protocol
 
 
-def fill_omitted_fields(form: Any, *, earlier_defaults: bool = False) -> Any:
+def fill_omitted_fields(form: Any, *, unmerged: bool = False) -> Any:
     """Fill in the values that a stored protocol's omitted fields stand for.
 
-    With ``earlier_defaults``, a user-written table also gets the earlier defaults,
-    and its nested tables are not merged into the defaults of the protocol or method.
+    With ``unmerged``, the nested tables of a user-written table are read as in version
+    0.1.0, which did not merge them into the defaults of the protocol or method.
 
     Returns:
         The completed table, or ``form`` itself if it is not a registered protocol's.
@@ -51,10 +52,31 @@ def fill_omitted_fields(form: Any, *, earlier_defaults: bool = False) -> Any:
     if not isinstance(name, str) or name not in unlearners:
         return form
     cls = unlearners.get(name)
-    meant = (
-        MEANT.get(cls.__name__, {})
-        if earlier_defaults
-        else implied_legacy_fields(cls, form)
-    )
-    filled = with_nested_class_defaults(cls, form, methods, partial=earlier_defaults)
-    return {**meant, **filled}
+    filled = with_nested_class_defaults(cls, form, methods, partial=unmerged)
+    return {**implied_legacy_fields(cls, form), **filled}
+
+
+def is_retired(form: Mapping[str, Any], release: int, *, strongly_convex: bool) -> bool:
+    """Return whether a release ran a protocol by an algorithm that new runs lack.
+
+    No setting restores these. A run of release 1 itself keeps that of ``rr-du``.
+    """
+    if (release, form["use"]) not in ((1, "rr-du"), (2, "newton-fisher")):
+        return False
+    known: Any = protocol_of(form)
+    if release == 2:  # its steps on a neural network had another damping rule
+        return bool(known.steps_are_open and not (strongly_convex or known.convex_head))
+    capped = known.residual_cap is not None or known.release_noise_std == 0
+    other = known.calibration == "lamri_view" or known.certify == "transcript"
+    return known.public_radius is not None and not (capped or other)  # it used no ball
+
+
+def check_not_retired(form: Mapping[str, Any], run: TrainedRun, where: object) -> None:
+    """Refuse to repeat an attempt of version 0.1.0 by another algorithm."""
+    convex = run.model.convex and run.model.l2 > 0
+    if run.keyed and is_retired(form, 2, strongly_convex=convex):
+        raise ReplayDivergedError(
+            f"{where}: must be repeated by the algorithm that made it, got "
+            f"{form['use']} of version 0.1.0, whose steps on this model no longer "
+            "exist; use that version, or for an interrupted attempt another request_id"
+        )

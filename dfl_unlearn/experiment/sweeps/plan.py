@@ -8,7 +8,12 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.settings_serialization import drop_options_at_legacy_value
+from dfl_unlearn._core.dataclass_parsing import declared_settings
+from dfl_unlearn._core.settings_serialization import (
+    RELEASE,
+    drop_options_at_legacy_value,
+    release_defaults,
+)
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import (
     Experiment,
@@ -16,7 +21,7 @@ from dfl_unlearn.experiment import (
     read_experiment,
     to_config,
 )
-from dfl_unlearn.experiment.config_files import with_earlier_inputs
+from dfl_unlearn.experiment.config_files import map_sections, with_release_defaults
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.experiment.sweeps.axes import (
@@ -32,7 +37,6 @@ from dfl_unlearn.experiment.sweeps.objects_to_config import (
     register_entries,
 )
 from dfl_unlearn.reporting.results.sweep_view import shown
-from dfl_unlearn.unlearning.protocol_json import fill_omitted_fields
 
 MAX_ERRORS = 20
 _NOT_HASHED = ("format", "name", "execution", "report")
@@ -89,10 +93,10 @@ class Sweep:
             the earlier draws. A point that is drawn twice is run once.
         seeds: Seeds of the replicates; each point is run once per seed.
         name: The sweep's name, which the command line uses for its folder.
-        earlier_defaults: Whether a ``fine-tune`` without a ``learning_rate`` uses
-            ``last``. ``run_sweep`` sets it for a folder whose cases began that way.
-        earlier_inputs: Whether tables and the partition ``lists`` are read as in
-            version 0.2.0. ``run_sweep`` sets it likewise.
+        earlier_defaults: Whether protocols have the defaults of version 0.1.0, so that
+            a ``fine-tune`` without a ``learning_rate`` uses ``last``.
+        release: Number of the release whose defaults omitted settings have. For an
+            existing folder, ``run_sweep`` sets both as its first cases had them.
         objects: The graphs, data, models and metrics that ``base`` and ``axes`` refer
             to by name; filled in from the objects given there.
 
@@ -114,12 +118,15 @@ class Sweep:
     seeds: Sequence[int] = (0,)
     name: str = "sweep"
     earlier_defaults: bool = False
-    earlier_inputs: bool = False
+    release: int = RELEASE
     objects: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Check the fields; the cases are validated by ``cases``."""
         validate.identifier(error=ConfigError, **{"sweep name": self.name})
+        validate.integer(
+            error=ConfigError, at_least=1, at_most=RELEASE, release=self.release
+        )
         self._convert_objects()
         object.__setattr__(self, "seeds", tuple(to_json_value(self.seeds)))
         check_axes(self.axes, self.mode, self.samples)
@@ -154,11 +161,31 @@ class Sweep:
         """The base as plain tables, without the seeds that replicates replace."""
         if not isinstance(self.base, Experiment):
             return _without_redundant_seeds(to_json_value(self.base))
-        tables = to_config(self.base)
-        for form in tables["unlearning"] if self.earlier_defaults else ():
-            if (form["use"], form.get("learning_rate")) == ("fine-tune", "restart"):
-                del form["learning_rate"]
-        return _without_redundant_seeds(tables)
+
+        def unset(kind: str, entry: Any, section: dict[str, Any]) -> dict[str, Any]:
+            """Omit the present defaults that the object was filled in with."""
+            release = (
+                self._protocol_release if hasattr(entry, "unlearn") else self.release
+            )
+            changed, now = release_defaults(kind, release), declared_settings(entry)
+            return {
+                name: value
+                for name, value in section.items()
+                if name not in changed or value != now[name].default
+            }
+
+        return _without_redundant_seeds(map_sections(to_config(self.base), unset))
+
+    @property
+    def _protocol_release(self) -> int:
+        return min(self.release, 2) if self.earlier_defaults else self.release
+
+    def with_own_defaults(self, tables: Mapping[str, Any]) -> dict[str, Any]:
+        """Return tables with the defaults of this sweep's release."""
+        protocols = {key: tables[key] for key in tables if key == "unlearning"}
+        return with_release_defaults(tables, self.release) | with_release_defaults(
+            protocols, self._protocol_release
+        )
 
     def points(self) -> list[dict[str, Any]]:
         """Return axis -> value of every point, in the order in which cases are run."""
@@ -193,16 +220,14 @@ class Sweep:
         for point in points:
             for seed in self.seeds:
                 try:
-                    table = _case_tables(base, point, seed, self.earlier_defaults)
-                    if self.earlier_inputs and "data" in table:
-                        table["data"] = with_earlier_inputs(table["data"])
+                    table = self.with_own_defaults(_case_tables(base, point, seed))
                     with holding(self.objects):
                         experiment = _read_case(table, trainings)
                 except DflUnlearnError as error:
                     case = PlannedCase("", point, seed, Experiment())
                     errors.setdefault(str(error), []).append(str(case))
                     continue
-                name = case_name(experiment)
+                name = case_name_of_config(to_config(experiment), self.release)
                 experiment = replace(
                     experiment,
                     name=name,
@@ -225,17 +250,15 @@ def case_name(experiment: Experiment) -> str:
     return case_name_of_config(to_config(experiment))
 
 
-def case_name_of_config(config: Mapping[str, Any]) -> str:
-    """Return the case name of a resolved configuration, e.g. a ``config.json``."""
-    hashed = {k: v for k, v in config.items() if k not in _NOT_HASHED}
-    kinds = {"topology": "GraphForm", "data": f"datasets {config['data'].get('use')}"}
-    hashed |= {
-        name: drop_options_at_legacy_value(kind, config[name])
-        for name, kind in kinds.items()
+def case_name_of_config(config: Mapping[str, Any], release: int = RELEASE) -> str:
+    """Return the name that a release's sweep gives a resolved configuration."""
+
+    def named(kind: str, entry: Any, section: dict[str, Any]) -> dict[str, Any]:
+        return drop_options_at_legacy_value(kind, section, unstored=release == 1)
+
+    hashed = {
+        k: v for k, v in map_sections(config, named).items() if k not in _NOT_HASHED
     }
-    if isinstance(partition := hashed["data"].get("partition"), Mapping):
-        kind = f"partitions {partition.get('use')}"
-        hashed["data"]["partition"] = drop_options_at_legacy_value(kind, partition)
     text = json.dumps(hashed, sort_keys=True, separators=(",", ":"))
     return sha256(text.encode()).hexdigest()[:12]
 
@@ -256,7 +279,7 @@ def _read_case(table: Mapping[str, Any], trainings: dict[str, Any]) -> Experimen
 
 
 def _case_tables(
-    base: Mapping[str, Any], point: Mapping[str, Any], seed: int, earlier_defaults: bool
+    base: Mapping[str, Any], point: Mapping[str, Any], seed: int
 ) -> dict[str, Any]:
     """Return the tables of one case."""
     table: dict[str, Any] = {**deepcopy(dict(base)), "seed": seed}
@@ -270,10 +293,6 @@ def _case_tables(
                 f"axes: {'.'.join(keys)} is overwritten by a later axis that sets its "
                 "parent; list that axis first"
             )
-    if earlier_defaults and isinstance(forms := table.get("unlearning"), list):
-        table["unlearning"] = [
-            fill_omitted_fields(f, earlier_defaults=True) for f in forms
-        ]
     return table
 
 

@@ -3,30 +3,35 @@
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import to_json, write_file
-from dfl_unlearn._core.settings_serialization import MEANT
+from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DflUnlearnError,
     InputFileError,
     UnsafeFormatError,
 )
-from dfl_unlearn.experiment import FORMAT as STORED
-from dfl_unlearn.experiment import read_experiment, to_config
-from dfl_unlearn.experiment.config_files import with_earlier_inputs
+from dfl_unlearn.experiment import Experiment, read_experiment, to_config
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
-from dfl_unlearn.reporting.results.sweep_cases import PLAN_FORMAT, read_sweep_plan
+from dfl_unlearn.reporting.results.sweep_cases import (
+    CASES,
+    PLAN_FORMAT,
+    is_of_first_release,
+    read_sweep_plan,
+)
 from dfl_unlearn.reporting.results.sweep_view import PLAN, shown
 from dfl_unlearn.simulation.training_cache.shared_training_index import INDEX
-from dfl_unlearn.unlearning.protocol_json import fill_omitted_fields
+
+_RESOLVED = {each.name for each in fields(Experiment)} - {"events"}
+"""Keys of a base that has been filled with all defaults."""
 
 
 def with_folder_version_defaults(root: Path, sweep: Sweep) -> Sweep:
@@ -34,43 +39,46 @@ def with_folder_version_defaults(root: Path, sweep: Sweep) -> Sweep:
     if not (root / PLAN).is_file():
         return sweep
     plan = read_sweep_plan(root)
-    sweep = replace(
-        sweep,
-        earlier_defaults=bool(plan.get("earlier_defaults", True)),
-        earlier_inputs=bool(plan.get("earlier_inputs", True)),
-    )
-    stored, data = plan.get("base", {}).get("data", {}), sweep.tables.get("data", {})
-    tables = (isinstance(x, dict) and x.get("use") == "table" for x in (stored, data))
-    if all(tables) and "format" in plan["base"] and stored.get("legacy", True):
-        data = {**MEANT["datasets table"], **data}
-        sweep = replace(sweep, base={**sweep.tables, "data": data})
-    if "format" in plan.get("base", {}):
-        return sweep
-    return replace(sweep, base={"format": STORED, **sweep.tables})
+    earlier = bool(plan.get("earlier_defaults", True))
+    return replace(sweep, earlier_defaults=earlier, release=_release_of(root, plan))
+
+
+def _release_of(root: Path, plan: Mapping[str, Any]) -> int:
+    """Return the number of the release that began a sweep; see ``RELEASE``."""
+    base = plan.get("base", {})
+    if "format" not in base and base.keys() >= _RESOLVED:
+        return 1
+    data = base.get("data")
+    table = isinstance(data, dict) and data.get("use") == "table"
+    if table and "format" in base and "legacy" not in data:
+        return 2
+    if not plan.get("earlier_inputs", True):
+        return RELEASE
+    if not plan.get("earlier_defaults", True):
+        return 3
+    # The base may be incomplete, or a later version may have rewritten it.
+    cases = (root / CASES / entry["case"] for entry in plan["cases"])
+    return 1 if any(map(is_of_first_release, cases)) else 2
 
 
 def serialize_plan(
     sweep: Sweep, cases: Sequence[PlannedCase], digests: Inputs
 ) -> dict[str, Any]:
     """Serialize for ``sweep.json``; a ``base`` valid on its own gets all defaults."""
-    base = sweep.tables
-    if sweep.earlier_defaults and isinstance(forms := base.get("unlearning"), list):
-        base["unlearning"] = [
-            fill_omitted_fields(form, earlier_defaults=True) for form in forms
-        ]
-    if sweep.earlier_inputs and "data" in base:
-        base["data"] = with_earlier_inputs(base["data"])
+    base = sweep.with_own_defaults(sweep.tables)
     # The axes may supply what the base lacks.
     with suppress(DflUnlearnError), holding(sweep.objects):
         base = to_json_value(to_config(read_experiment(base)))
+    if sweep.release == 1:
+        base.pop("format", None)  # as that release wrote it
     plan = {
         "format": PLAN_FORMAT,
         "name": sweep.name,
         "mode": sweep.mode,
         "samples": sweep.samples,
         "base": base,
-        "earlier_defaults": sweep.earlier_defaults,
-        "earlier_inputs": sweep.earlier_inputs,
+        "earlier_defaults": sweep.earlier_defaults or sweep.release == 2,
+        "earlier_inputs": sweep.release <= 3,
         "axes": dict(sweep.axes),
         "seeds": list(sweep.seeds),
         "cases": [

@@ -1,5 +1,6 @@
 """Execution of a sweep: run the missing cases in parallel, then write the tables."""
 
+import logging
 import os
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -15,6 +16,7 @@ from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.filesystem import open_file
 from dfl_unlearn._core.missing_dependency_errors import require_posix
 from dfl_unlearn._core.progress import phase, showing_progress
+from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.engine.available_resources import default_worker_count
 from dfl_unlearn.engine.config import check_ray_address
 from dfl_unlearn.errors import DflUnlearnError, ResourceError
@@ -64,6 +66,8 @@ from dfl_unlearn.simulation.training_cache.training_key import new_cache_session
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
+
+_log = logging.getLogger(__name__)
 
 
 def run_sweep(
@@ -176,6 +180,12 @@ def run_sweep(
             if before[c.name].status not in skipped or c.name in outdated
         ]
         done = [case for case in before.values() if case.status == "done"]
+        if done and left and sweep.release < RELEASE:
+            _log.warning(
+                "%s was begun by an earlier version, whose defaults its further cases "
+                "get; results that docs/corrections.md lists are not computed again",
+                root,
+            )
         for case in done:
             check_case_folder(case.folder)
         place = held.root / CASES

@@ -109,14 +109,15 @@ def check_case_folder(folder: Path) -> None:
     """Check that a case's folder holds the experiment that it is named after."""
     place = folder / "config.json"
     try:
-        found = case_name_of_config(from_json(place.read_text("utf-8")))
-    except (OSError, ValueError, AttributeError) as error:
+        config = from_json(place.read_text("utf-8"))
+        found = case_name_of_config(config)
+    except (OSError, ValueError, TypeError, AttributeError) as error:
         raise ConfigMismatchError(
             f"{place}: must be the configuration of case {folder.name}, got nothing "
             f"readable ({type(error).__name__}); move the folder away, and the case is "
             "run again"
         ) from error
-    if found != folder.name:
+    if found != folder.name and case_name_of_config(config, 1) != folder.name:
         raise ConfigMismatchError(
             f"{place}: must be the configuration of case {folder.name}, got that of "
             f"{found}; the folder was changed: move it away, and the case is run again"

@@ -95,7 +95,10 @@ def read_trials(view: SweepView) -> Iterator[Trial]:
         if case.status == "done":
             with reraise_as_corruption(case.folder):
                 for one in _finished_trials(trial, view.attempts[case.name], scores):
-                    yield replace(one, method=dict(own).get(one.method, one.method))
+                    apart = f" {one.attempt.algorithm}" if one.attempt else " "
+                    name = one.method.removesuffix(apart)
+                    method = dict(own).get(name, name) + one.method[len(name) :]
+                    yield replace(one, method=method)
             continue
         kind, _, message = case.error.partition(": ")
         reason = _reason(kind, message) if case.error else "not run yet"

@@ -109,6 +109,13 @@ def topology_family(case: Case) -> str:
     return Path(use).stem
 
 
+def is_of_first_release(folder: Path) -> bool:
+    """Return whether a case's run is of release 1, which keyed noise by request."""
+    place = folder / "manifest.json"
+    with reraise_as_corruption(place):
+        return place.is_file() and not from_json(place.read_text("utf-8")).get("keyed")
+
+
 def shown(value: Any) -> Any:
     """Format an axis value as a cell: a mapping as ``use key=value``, lists joined."""
     if isinstance(value, Mapping):

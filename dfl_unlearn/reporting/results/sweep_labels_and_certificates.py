@@ -1,8 +1,10 @@
 """Display names and certificates of the protocols in a sweep's cases."""
 
+import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
+from itertools import product
 from typing import Any
 
 from dfl_unlearn._core.files.atomic_write import from_json, to_json
@@ -14,11 +16,14 @@ from dfl_unlearn.reporting.results.setting_labels import (
     flatten_settings,
     format_settings,
 )
-from dfl_unlearn.reporting.results.sweep_cases import Case
+from dfl_unlearn.reporting.results.sweep_cases import Case, is_of_first_release
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.contracts import label_of
-from dfl_unlearn.unlearning.protocol_json import protocol_of
+from dfl_unlearn.unlearning.protocol_json import is_retired, protocol_of
 
+_log = logging.getLogger(__name__)
+
+RETIRED = "(0.1.0)"
 NO_CLAIM = "none"
 CLAIMS = (
     NO_CLAIM,
@@ -37,12 +42,16 @@ class Attempt:
 
     ``label`` names the protocol in the case's tables and ``name`` in the sweep's, with
     the distinguishing settings (or a number) added if a case uses it several times.
+    ``release`` is 1 or 2 for those of version 0.1.0 (see ``RELEASE``), and 3 for all
+    later ones. ``algorithm`` names what ran, if that is not the present default.
     """
 
     name: str
     label: str
     request: str
     certificate: Certificate | None
+    release: int = 3
+    algorithm: str = ""
 
     @property
     def claim(self) -> str:
@@ -63,24 +72,73 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
     folder = RunFolder(case.folder)
     with reraise_as_corruption(folder.root):
         config = folder.read_json("config.json")
-        found = []
+        first = "format" not in config and is_of_first_release(folder.root)
+        found, releases = [], {}
         for place in folder.path("outcomes").glob("*/outcome.json"):
             at = f"outcomes/{place.parent.name}"
             told = folder.read_json(f"{at}/outcome.json")
             request = folder.read_json(f"{at}/request.json")["request_id"]
             found.append((told["order"], at, told["protocol"], str(request)))
+            releases[at] = 1 if first else 2 if told.get("format", 1) == 1 else 3
         found.sort(key=lambda attempt: attempt[:2])
         forms = [*config.get("unlearning", ()), *(form for _, _, form, _ in found)]
         names = _protocol_names(forms, case.point)
+        claims = {at: _read_certificate(folder, at) for at in releases}
         return tuple(
             Attempt(
                 name=names[to_json("", form)],
                 label=_label_from_json(to_json("", form)),
                 request=request,
-                certificate=_read_certificate(folder, at),
+                certificate=claims[at],
+                release=releases[at],
+                algorithm=_algorithm(form, releases[at], claims[at]),
             )
             for _, at, form, request in found
         )
+
+
+def _algorithm(form: Mapping[str, Any], release: int, claim: Certificate | None) -> str:
+    """Return the value of ``Attempt.algorithm``."""
+    assumptions = () if claim is None else claim.assumptions
+    convex = not any(x.state == "violated" and "convex" in x.name for x in assumptions)
+    if is_retired(form, release, strongly_convex=convex):
+        return RETIRED
+    if form["use"] != "newton-fisher" or not (release == 1 or "solver" in form):
+        return ""
+    default: Any = protocol_of({**form, "solver": "auto"})
+    return "solver=newton" if default.steps_are_open else ""
+
+
+def with_algorithms_apart(
+    attempts: Mapping[str, tuple[Attempt, ...]],
+) -> dict[str, tuple[Attempt, ...]]:
+    """Add the algorithm to a name under which releases ran different ones, and warn."""
+    # Tables and figures aggregate by name, so they then keep these results apart.
+    kinds = {(a.name, a.release, a.algorithm) for own in attempts.values() for a in own}
+    mixed = {
+        name
+        for (name, release, algorithm), (other, later, used) in product(kinds, kinds)
+        if name == other
+        and later > release
+        and algorithm != used
+        and (algorithm == RETIRED or (release == 1 and algorithm))
+    }
+    for name in sorted(mixed):
+        _log.warning(
+            "version 0.1.0 ran %s with another algorithm than later cases of this "
+            "sweep, so its results are listed apart; run the sweep in a new folder to "
+            "compute all cases alike",
+            name,
+        )
+    return {
+        case: tuple(
+            replace(a, name=f"{a.name} {a.algorithm}".rstrip())
+            if a.name in mixed
+            else a
+            for a in own
+        )
+        for case, own in attempts.items()
+    }
 
 
 def row_names_differ(attempts: Sequence[Attempt]) -> bool:

@@ -101,7 +101,11 @@ def read_rows(
     codes: dict[str, dict[str, int]] = {column: {} for column in (*TEXT_COLUMNS, NAME)}
     parts: dict[str, list[NDArray[Any]]] = {column: [] for column in (*COLUMNS, NAME)}
     for case, attempts in cases:
-        rows = (ahead or {}).get(case.name) or CaseRows.read(case, attempts)
+        rows = (ahead or {}).get(case.name)
+        if rows is None or [a.name for a in rows.attempts] != [
+            a.name for a in attempts
+        ]:
+            rows = CaseRows.read(case, attempts)
         for column, values in rows.columns.items():
             if (known := codes.get(column)) is not None:
                 places = [known.setdefault(t, len(known)) for t in rows.texts[column]]

@@ -39,6 +39,7 @@ from dfl_unlearn.reporting.results.sweep_join import joined_cases, number_repeat
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     Attempt,
     read_attempts,
+    with_algorithms_apart,
 )
 from dfl_unlearn.reporting.results.sweep_metrics_reader import NAME, CaseRows, read_rows
 from dfl_unlearn.reporting.results.sweep_table_export import write_tables
@@ -188,7 +189,9 @@ class SweepView:
         """The executed requests and their certificates, for each complete case."""
         known = {name: rows.attempts for name, rows in self.ahead.items()}
         done = [case for case in self.cases if case.status == "done"]
-        return {c.name: known.get(c.name) or read_attempts(c) for c in done}
+        return with_algorithms_apart(
+            {c.name: known.get(c.name) or read_attempts(c) for c in done}
+        )
 
     @cached_property
     def table(self) -> ResultsTable:

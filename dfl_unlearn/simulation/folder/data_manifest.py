@@ -19,7 +19,7 @@ from dfl_unlearn._core.dataclass_parsing import (
     declared_settings,
     parse_dataclass_strict,
 )
-from dfl_unlearn._core.settings_serialization import MEANT
+from dfl_unlearn._core.settings_serialization import RELEASE, release_defaults
 from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
@@ -160,7 +160,7 @@ def rebuild_raw_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData
     recipe = {**manifest["data"]["recipe"], "dataset_options": options}
     planted, _ = recipe.pop("backdoor", None), recipe.pop("features", None)
     if RECORDS not in manifest["data"]:
-        recipe = {**MEANT.get(f"partitions {recipe['partition']}", {}), **recipe}
+        recipe = release_defaults(f"partitions {recipe['partition']}", 3) | recipe
     loading = dict(recipe)
     first, order = loading.pop(FIRST, None), None
     if len(loading.get("order") or ()) == first:  # it names only the initial peers
@@ -217,6 +217,16 @@ def extract_stored_features(
     return replace_with_features(data, asked, fitted=fitted)
 
 
+def _release_of_data(manifest: Mapping[str, Any]) -> int:
+    """Return the release whose defaults a run's dataset options rely on."""
+    known = manifest["data"]
+    if not manifest.get("keyed", False):
+        return 1
+    if known["recipe"]["dataset"] == "table" and STATISTICS not in known:
+        return 2
+    return RELEASE if RECORDS in known else 3
+
+
 def _dataset_options(
     folder: RunFolder, manifest: Mapping[str, Any]
 ) -> tuple[dict[str, Any], bool]:
@@ -230,13 +240,10 @@ def _dataset_options(
             "data=PeerData.from_tensors(...))"
         )
     options = dict(recipe["dataset_options"])
-    is_table = recipe["dataset"] == "table"
-    if is_table and STATISTICS in known:
+    kind = f"datasets {recipe['dataset']}"
+    options = release_defaults(kind, _release_of_data(manifest)) | options
+    if recipe["dataset"] == "table" and STATISTICS in known:
         options["statistics"] = known[STATISTICS]["columns"]
-    elif is_table or not manifest.get("keyed", False):  # defaults have changed since
-        options = {**MEANT.get(f"datasets {recipe['dataset']}", {}), **options}
-    if is_table and RECORDS not in known:
-        options["legacy_cells"] = True
     options |= _locate_files(folder, known)
     takes = declared_settings(datasets.get(recipe["dataset"]))
     if "about" in known or "num_classes" not in takes or options.get("num_classes"):

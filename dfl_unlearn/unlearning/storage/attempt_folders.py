@@ -39,7 +39,7 @@ from dfl_unlearn.simulation.folder.run_io import (
 )
 from dfl_unlearn.simulation.training_cache.retrained_references import write_reference
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
-from dfl_unlearn.unlearning.protocol_json import form_of
+from dfl_unlearn.unlearning.protocol_json import check_not_retired, form_of
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_to_json
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
@@ -99,6 +99,8 @@ class OutcomeFolder:
         For an interrupted attempt, the fork replays the existing entries.
         """
         known = self.folder.read_json(f"{self.rel}/{ATTEMPT}")
+        if PLATFORMS not in known and self.ledger_path.exists():  # begun by 0.1.0
+            check_not_retired(known["protocol"], run, self.folder.path(self.rel))
         platforms = stored_platforms(known)
         if (here := this_platform(run.info)) not in platforms:
             both = sorted([*platforms, here])
