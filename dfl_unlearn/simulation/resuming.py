@@ -11,6 +11,7 @@ written as a checkpoint, ``done.json`` is removed, and the manifest gets the new
 """
 
 import logging
+import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -48,6 +49,7 @@ from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     NoValidCheckpointError,
+    ReplayDivergedError,
     ResumeWouldUndoUnlearningError,
 )
 from dfl_unlearn.models.flat import FlatModel
@@ -62,7 +64,10 @@ from dfl_unlearn.simulation.folder.checkpoint import (
 from dfl_unlearn.simulation.folder.commit_request import PERSONAL, finish_commit
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     PLATFORMS,
+    TOLERANCE,
+    loss_distance,
     replays_bitwise,
+    report_tolerance,
     stored_platforms,
     with_this_platform,
 )
@@ -89,6 +94,7 @@ from dfl_unlearn.simulation.folder.run_io import (
     write_finished_run,
 )
 from dfl_unlearn.simulation.folder.topology_and_history import (
+    read_round_metrics,
     read_topology,
     write_topology,
 )
@@ -278,7 +284,7 @@ def open_for_resuming(
                 config=replace(run.config, rounds=wanted),
                 finished=run,
             )
-        found = _read_unfinished_run(folder, manifest, data, model)
+        found = read_unfinished_run(folder, manifest, data, model)
         return replace(found, config=replace(found.config, rounds=wanted))
 
 
@@ -289,11 +295,13 @@ def train_in_folder(
     *,
     fresh: bool = False,
     start: TrainingSnapshot | None = None,
+    verified: bool = False,
 ) -> TrainedRun:
     """Train a run to its last round, from its newest valid checkpoint.
 
-    The folder must be locked. A ``fresh`` run begins at ``start`` instead. Returns the
-    finished run, bound to its folder.
+    The folder must be locked. A ``fresh`` run begins at ``start`` instead. Rounds that
+    led to a stored state must lead there again, unless that is ``verified``.
+    Returns the finished run, bound to its folder.
     """
     if run.finished or run.config.rounds > run.manifest["training"]["rounds"]:
         run = _extend_run(run)
@@ -314,6 +322,8 @@ def train_in_folder(
             f"requests {', '.join(requests)}, got none; training from the first "
             "round again would undo the unlearning"
         )
+    if not (fresh or verified):
+        verify_repeated_training(run, plan, start)
     run = run.continued_here()
     manifest = run.manifest
     if ledger.head[0] == 0 and start is None and config.private is not None:
@@ -373,12 +383,62 @@ def train_in_folder(
     )
 
 
-def _read_unfinished_run(
+def verify_repeated_training(
+    run: UnfinishedRun, plan: TrainingPlan, start: TrainingSnapshot | None
+) -> None:
+    """Check in memory that training from ``start`` passes through the stored state.
+
+    There is nothing to check if the run has never finished, or ``start`` is later.
+    """
+    stored = run.manifest["round"]
+    if run.manifest["state"] and (0 if start is None else start.state.round) < stored:
+        config = replace(with_fixed_lr_schedule(plan.config), rounds=stored)
+        plan = replace(plan, config=config)
+        again = train(
+            plan,
+            label="replaying",
+            start=start,
+            keeps_record=False,
+            ahead=int(run.manifest["ahead"]),
+        )
+        check_repeated_rounds(run, again, run.manifest["state"])
+
+
+def check_repeated_rounds(run: UnfinishedRun, again: TrainedRun, digest: str) -> None:
+    """Raise unless repeated rounds end in the state with this digest.
+
+    On another platform, they must reproduce the stored losses instead.
+    """
+    if (found := state_digest(again.state)) == digest:
+        return
+    if run.bitwise:
+        wanted, got = f"have the digest {digest[:16]}...", f"{found[:16]}..."
+    else:
+        peers = run.data.n if run.manifest.get(JOINS) else 0
+        every_round = replace(run.config, evaluate_every=1)
+        history = read_round_metrics(run.folder, every_round, peers)
+        last = again.history and again.history.final
+        distances = [loss_distance(x, history) for x in (again.history, last)]
+        off = max(math.inf if x is None else x for x in distances)
+        if off <= TOLERANCE:
+            report_tolerance(run.folder.root)
+            return
+        wanted = f"have losses within {TOLERANCE:g} of those in results.jsonl"
+        got = f"a relative distance of {off:.3g}"
+    raise ReplayDivergedError(
+        f"replay: {run.folder.root} after round {again.state.round} must {wanted}, got "
+        f"{got}; use the data, versions and processor type that trained it, or "
+        "restore state/final.safetensors from a copy"
+    )
+
+
+def read_unfinished_run(
     folder: RunFolder,
     manifest: Mapping[str, Any],
     data: PeerData | None,
     model: FlatModel | nn.Module | None,
 ) -> UnfinishedRun:
+    """Read what training needs, but no state; nothing is written."""
     check_same_random_stream(folder, manifest)
     _check_manifest_complete(manifest)
     read_applied_requests(manifest, folder)

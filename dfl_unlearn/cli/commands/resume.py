@@ -48,8 +48,8 @@ def resume(
         bool,
         typer.Option(
             "--replay",
-            help="If the state after the committed requests is lost, replay them; the "
-            "result is bitwise identical.",
+            help="If the state after the committed requests is lost, replay them. The "
+            "result must match the stored one, or nothing is changed.",
         ),
     ] = False,
     drop_line: Annotated[

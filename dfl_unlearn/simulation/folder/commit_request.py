@@ -170,16 +170,16 @@ def _execute_commit(folder: RunFolder, coming: Mapping[str, Any]) -> None:
 
 def _copy_state(folder: RunFolder, at: str, after: Mapping[str, Any]) -> None:
     """Make the state at ``at`` the final one, unless that has been done."""
-    if _stored_state_digest(folder, FINAL) != after["state"]:
+    if stored_state_digest(folder, FINAL) != after["state"]:
         source = f"{at}/state.safetensors"
-        if _stored_state_digest(folder, source) != after["state"]:
+        if stored_state_digest(folder, source) != after["state"]:
             raise StoreCorruptError(
                 f"{folder.root}/{source}: must be the state that is being committed, "
                 f"with the digest {after['state'][:16]}..., got another or none; "
                 "restore the file from a copy"
             )
         folder.write_tensors(FINAL, folder.read_tensors(source))
-        if _stored_state_digest(folder, FINAL) != after["state"]:
+        if stored_state_digest(folder, FINAL) != after["state"]:
             raise StoreCorruptError(
                 f"{folder.root}/{FINAL}: must read back as written, got different "
                 "bytes; the disk is faulty, nothing was removed"
@@ -272,7 +272,7 @@ def _copy_personal_state(folder: RunFolder, source: str, digest: str | None) -> 
     )
 
 
-def _stored_state_digest(folder: RunFolder, rel: str) -> str | None:
+def stored_state_digest(folder: RunFolder, rel: str) -> str | None:
     """Return the digest of a stored state, or None if it cannot be read."""
     try:
         return state_digest(PeerState(params=folder.read_tensors(rel)["params"]))

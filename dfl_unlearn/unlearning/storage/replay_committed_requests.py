@@ -6,7 +6,8 @@ state, each of which is compared with the stored record. No budget is spent and 
 is written; values with secure noise are read from storage.
 
 On another platform the stored releases are used, and the state is compared with a
-sketch. Only the last request has these, since earlier ones depend on its forget set.
+sketch. Only the last request has these, since earlier ones depend on its forget set,
+and version 0.1.0 stored neither. The attempt's own measurements then take their place.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,7 +24,7 @@ from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.errors import InputFileError, RefusedError, ReplayDivergedError
-from dfl_unlearn.simulation.folder.commit_request import SKETCH
+from dfl_unlearn.simulation.folder.commit_request import SKETCH, stored_state_digest
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     TOLERANCE,
     relative_distance,
@@ -36,13 +37,14 @@ from dfl_unlearn.simulation.folder.format_version import ERASED, JOINS
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     LEDGER,
+    has_per_attempt_noise,
     read_manifest,
     request_from_dict,
     stored_ledger_head,
 )
 from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.protocol_json import protocol_of
+from dfl_unlearn.unlearning.protocol_json import check_not_retired, protocol_of
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 
@@ -87,7 +89,30 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
         The outcome, whose state, ledger entries and releases are bitwise identical to
         the committed ones, or within a tolerance if another platform took part.
         ``outcome.as_run()`` is the run after the request.
+
+    Raises:
+        ReplayDivergedError: If the result differs, or nothing stored can verify it.
     """
+    outcome, verified = compared_replay(run, folder, request_id)
+    if not verified:
+        raise unverifiable(request_id)
+    return outcome
+
+
+def unverifiable(request_id: str) -> ReplayDivergedError:
+    """Return the error for a replayed state that has no stored value to agree with."""
+    return ReplayDivergedError(
+        f"replay: {request_id}: the result must have the committed digest, got other "
+        "bits, and the folder has no sketch or measurement to compare them with; "
+        "replay with the version and processor type that committed it, or restore "
+        "state/final.safetensors from a copy"
+    )
+
+
+def compared_replay(
+    run: TrainedRun, folder: str | Path, request_id: str
+) -> tuple[Outcome, bool]:
+    """Replay as ``replay_request``; also return whether the result was verified."""
     place = RunFolder(folder)
     found = [x for x in committed_requests(folder) if x.request_id == request_id]
     if not found:
@@ -97,13 +122,17 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
         )
     check_not_erased(place)
     entry = found[-1]
-    info = read_manifest(place)["info"]
+    manifest = read_manifest(place)
+    info = manifest["info"]
     bitwise = replays_bitwise(stored_platforms(info), info)
     if bitwise or run.state.round != entry.round:
         before = f"the state before {request_id}"
         _check_digest(run, before, state_digest(run.state), entry.base)
     known = place.read_json(f"{entry.at}/outcome.json")
     attempt = place.read_json(f"{entry.at}/attempt.json")
+    run = run.replaced(keyed=has_per_attempt_noise(manifest))
+    if known.get("format", 1) == 1:
+        check_not_retired(known["protocol"], run, place.path(entry.at))
     charged = PrivacyLedger.load(
         place.path(f"{entry.at}/{LEDGER}"),
         budget=run.config.privacy_budget,
@@ -130,13 +159,13 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
             f"{request_id}: must produce {len(charged.entries)} ledger entries as "
             f"before, got {len(ledger.entries)}; use the version that committed it"
         )
-    result = state_digest(outcome.state)
+    result, verified = state_digest(outcome.state), True
     if bitwise or outcome.state.round != known["round"]:
         _check_digest(run, f"{request_id}: the result", result, entry.state)
     elif result != entry.state:
-        _check_sketch(place, entry, outcome)
+        verified = _agrees_with_record(place, entry, known, outcome)
         report_tolerance(place.root)
-    return replace(outcome, attempt=key)
+    return replace(outcome, attempt=key), verified
 
 
 def check_not_erased(folder: RunFolder, cause: Exception | None = None) -> None:
@@ -159,22 +188,52 @@ def check_samples_kept(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
         )
 
 
-def _check_sketch(folder: RunFolder, entry: CommittedRequest, outcome: Outcome) -> None:
-    """Raise if a replayed state is far from the committed one's sketch, if stored."""
-    rel = f"{entry.at}/{SKETCH}"
-    if not folder.path(rel).is_file():
-        return
-    with reraise_as_corruption(folder.path(rel)):
-        known = folder.read_json(rel)
-        if (known["format"], known["state"]) != (1, entry.state):
-            raise ValueError("the sketch of another state")
-        stored = torch.tensor(known["sums"], dtype=torch.float64)
-    if (off := relative_distance(sketch(outcome.state.params), stored)) > TOLERANCE:
-        raise ReplayDivergedError(
-            f"replay: {entry.request_id}: the result must be within {TOLERANCE:g} of "
-            f"the committed state, relative to its norm, got {off:.3g}; use the data, "
-            "versions and processor type that committed it"
-        )
+def _agrees_with_record(
+    folder: RunFolder,
+    entry: CommittedRequest,
+    known: Mapping[str, Any],
+    outcome: Outcome,
+) -> bool:
+    """Compare a result that has other bits with what the folder holds about it.
+
+    ``known`` is the attempt's ``outcome.json``.
+
+    Returns:
+        Whether a compared value describes the resulting models.
+
+    Raises:
+        ReplayDivergedError: If a value differs by more than rounding.
+    """
+
+    def check(what: str, found: Any, stored: Any) -> None:
+        pair = (torch.as_tensor(x, dtype=torch.float64) for x in (found, stored))
+        if (off := relative_distance(*pair)) > TOLERANCE:
+            raise ReplayDivergedError(
+                f"replay: {entry.request_id}: {what} must be within {TOLERANCE:g} of "
+                f"the committed one, relative to its norm, got {off:.3g}; use the "
+                "data, versions and processor type that committed it"
+            )
+
+    if folder.path(rel := f"{entry.at}/{SKETCH}").is_file():
+        with reraise_as_corruption(folder.path(rel)):
+            sums = folder.read_json(rel)
+            if (sums["format"], sums["state"]) != (1, entry.state):
+                raise ValueError("the sketch of another state")
+            check("the result", sketch(outcome.state.params), sums["sums"])
+        return True
+    for at in filter(None, (entry.at, known["reference"])):  # a copy may be kept
+        if stored_state_digest(folder, rel := f"{at}/state.safetensors") == entry.state:
+            check(
+                "the result", outcome.state.params, folder.read_tensors(rel)["params"]
+            )
+            return True
+    norms = {k: x for k, x in known["info"].items() if k.endswith("_norm")}
+    with reraise_as_corruption(folder.path(f"{entry.at}/outcome.json")):
+        for name, stored in (norms | known["trace"]).items():
+            check(name, {**outcome.info, **outcome.trace}.get(name, ()), stored)
+        work = known["cost"]["sample_gradients"]
+        check("the number of gradients", outcome.cost.sample_gradients, work)
+    return "model_norm" in norms
 
 
 def _attempt_from_entries(

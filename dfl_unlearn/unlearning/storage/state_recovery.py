@@ -4,16 +4,19 @@ Training is repeated from a pre-request checkpoint, or from the first round, up 
 request. The request is then replayed with its original keys, and every intermediate
 state must match its stored digest. No budget is spent and nothing is sent again: the
 same noise produces the same bytes. On another platform, see
-``replay_committed_requests``.
+``replay_committed_requests``. Nothing is written before the whole replay is verified.
 """
 
 import logging
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core.files.atomic_write import sync_folder
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.data.joined_peers import Identities
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
@@ -25,8 +28,8 @@ from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import (
     CorruptStateError,
     DataMismatchError,
+    DflUnlearnError,
     InputFileError,
-    ReplayDivergedError,
     ResumeWouldUndoUnlearningError,
 )
 from dfl_unlearn.models.flat import FlatModel
@@ -35,25 +38,36 @@ from dfl_unlearn.simulation.folder.checkpoint import (
     write_checkpoint,
 )
 from dfl_unlearn.simulation.folder.commit_request import PERSONAL, SKETCH
-from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
-    TOLERANCE,
-    loss_distance,
-)
+from dfl_unlearn.simulation.folder.event_log import LOG
 from dfl_unlearn.simulation.folder.feature_verification import data_before_requests
 from dfl_unlearn.simulation.folder.format_version import JOINS, write_manifest
 from dfl_unlearn.simulation.folder.joined_peers import initial_peers_data, read_joins
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.run_io import read_ledger, request_from_dict
+from dfl_unlearn.simulation.folder.run_io import (
+    read_ledger,
+    read_manifest,
+    request_from_dict,
+)
 from dfl_unlearn.simulation.folder.topology_and_history import (
     read_round_metrics,
     read_topology,
 )
-from dfl_unlearn.simulation.resuming import UnfinishedRun, open_for_resuming
+from dfl_unlearn.simulation.resuming import (
+    UnfinishedRun,
+    check_repeated_rounds,
+    open_for_resuming,
+    read_unfinished_run,
+    train_in_folder,
+    verify_repeated_training,
+)
 from dfl_unlearn.simulation.simulator import resume
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.storage.replay_committed_requests import (
     check_not_erased,
     check_samples_kept,
-    replay_request,
+    compared_replay,
+    unverifiable,
 )
 
 _log = logging.getLogger(__name__)
@@ -72,31 +86,65 @@ def resume_and_replay_requests(
     Also restores a finished run whose final state is lost or damaged.
     """
     given: dict[str, Any] = {"data": data, "model": model}
-    folder = RunFolder(path)
-    with folder.locked():
+    folder, execution = RunFolder(path), execution or ExecutionConfig(progress=True)
+    with _locked_without_trace_of_refusal(folder):
         try:
             known = open_for_resuming(folder, **given)
         except (CorruptStateError, InputFileError) as error:
             check_not_erased(folder, error)
             if not folder.is_done:
                 raise
-            os.unlink(folder.path("done.json"))
-            sync_folder(folder.root)
-            known = open_for_resuming(folder, **given)
-        if isinstance(known, UnfinishedRun) and known.requests:
-            try:
-                lost = load_latest_checkpoint(folder, known.identity) is None
-            except ResumeWouldUndoUnlearningError:
-                lost = True
-            if lost:
-                check_not_erased(folder)
-                check_samples_kept(folder, known.manifest)
-                _rebuild_checkpoint(known, execution or ExecutionConfig(progress=True))
+            with reraise_as_corruption(folder.path("manifest.json")):
+                known = read_unfinished_run(folder, read_manifest(folder), **given)
+        if isinstance(known, UnfinishedRun):
+            _restore(known, execution)
     return resume(folder.root, rounds=rounds, execution=execution, **given)
 
 
-def _rebuild_checkpoint(lost: UnfinishedRun, execution: ExecutionConfig) -> None:
-    """Write a checkpoint of the state after the last committed request."""
+@contextmanager
+def _locked_without_trace_of_refusal(folder: RunFolder) -> Iterator[None]:
+    """Lock the folder; after a refusal, restore the log and the lock's note."""
+    lock, log = folder.path("lock"), folder.path(LOG)
+    note = lock.read_bytes() if lock.is_file() else b""
+    with folder.locked():
+        size = log.stat().st_size if log.is_file() else None
+        try:
+            yield
+        except DflUnlearnError:
+            with suppress(OSError):
+                log.unlink(missing_ok=True) if size is None else os.truncate(log, size)
+                lock.write_bytes(note)  # in place, since others lock this same file
+            raise
+
+
+def _restore(lost: UnfinishedRun, execution: ExecutionConfig) -> None:
+    """Recompute a run's stored state, unless a checkpoint is as recent."""
+    folder = lost.folder
+    try:
+        start = load_latest_checkpoint(folder, lost.identity)
+    except ResumeWouldUndoUnlearningError:
+        start = None
+    if lost.requests and start is None:
+        check_not_erased(folder)
+        check_samples_kept(folder, lost.manifest)
+        lost = _rebuild_checkpoint(lost, execution)
+    elif folder.is_done:
+        verify_repeated_training(lost, lost.training_plan(execution), start)
+        _mark_unfinished(folder)
+    else:
+        return
+    train_in_folder(lost, lost.training_plan(execution), verified=True)
+
+
+def _mark_unfinished(folder: RunFolder) -> None:
+    folder.path("done.json").unlink(missing_ok=True)
+    sync_folder(folder.root)
+
+
+def _rebuild_checkpoint(
+    lost: UnfinishedRun, execution: ExecutionConfig
+) -> UnfinishedRun:
+    """Verify a replay up to the stored state; checkpoint it after the last event."""
     manifest, folder = lost.manifest, lost.folder
     requests = [request_from_dict(past) for past in manifest["forgotten"]]
     joins, data = (
@@ -117,39 +165,64 @@ def _rebuild_checkpoint(lost: UnfinishedRun, execution: ExecutionConfig) -> None
         if lost.bitwise:
             raise
         start = None  # it has the fingerprint of another platform's features
-    history = read_round_metrics(folder, lost.config, data.n if joins else 0)
     committed = manifest["committed"]
     first = joins[0].round if joins and not joins[0].requests else committed[0]["round"]
-    run = _train_until(before, None, start, max(first, 1), execution)
-    losses = [loss_distance(run.history, history)]
+    digests = [*(entry["base"] for entry in committed), manifest["state"]]
+    sketched = folder.path(f"{committed[-1]['at']}/{SKETCH}").is_file()
+    doubtful = None  # the request whose result nothing has verified yet
 
-    def advanced(run: TrainedRun, done: int) -> TrainedRun:
+    def check_losses(run: TrainedRun, k: int) -> None:
+        """Verify rounds before request k, unless a digest or a sketch will."""
+        if not lost.bitwise and (k == len(requests) or not sketched):
+            check_repeated_rounds(lost, run, digests[k])
+
+    def advanced(run: TrainedRun, done: int, k: int) -> TrainedRun:
+        nonlocal doubtful
         if run.state.round < done:
-            run = _train_until(before, run, None, done, execution)
-            losses.append(loss_distance(run.history, history))
+            run, doubtful = _train_until(before, run, None, done, execution), None
+            check_losses(run, k)
         return run
 
+    run = _train_until(before, None, start, max(first, 1), execution)
+    check_losses(run, 0)
     for k in range(len(requests) + 1):
         for join in (join for join in joins if join.requests == k):
-            run = advanced(run, join.round).join(
+            run = advanced(run, join.round, k).join(
                 data.local(join.peer),
                 None if join.before.server else join.neighbors,
                 name=lost.topology.labels[join.peer],
                 ids=Identities.of(data, join.peer).ids,
             )
         if k < len(requests):
-            run = advanced(run, int(committed[k]["round"]))
-            run = replay_request(run, folder.root, requests[k].request_id).as_run()
+            run = advanced(run, int(committed[k]["round"]), k)
+            rounded = state_digest(run.state) != digests[k]
+            outcome, verified = compared_replay(run, folder.root, lost.requests[k])
+            run = outcome.as_run()
+            if verified:
+                doubtful = None
+            elif not (rounded and _only_trains(outcome)):
+                doubtful = lost.requests[k]
             replayed = state_digest(run.state)
-    last = manifest["committed"][-1]
-    if replayed != last["state"]:
-        if not folder.path(f"{last['at']}/{SKETCH}").is_file():
-            _check_losses(folder, max(filter(None, losses), default=0.0))
+    final = advanced(run, manifest["round"], len(requests))
+    if lost.bitwise:
+        check_repeated_rounds(lost, final, manifest["state"])
+    if doubtful is not None:
+        raise unverifiable(doubtful)
+    _mark_unfinished(folder)
+    if replayed != committed[-1]["state"]:
+        if not sketched:
+            _log.warning(
+                "%s has no sketch of its committed state, so the ledger, the losses of "
+                "training and the requests' measurements verify the restored one",
+                folder.root,
+            )
         lost = lost.continued_here()
         if manifest.get("personal") and run.personal:  # it is tied to the state's bits
             folder.write_tensors(PERSONAL, flatten_personal_state(run.personal))
             digest = personal_digest(run.personal)
-            write_manifest(folder, {**lost.manifest, "personal": digest})
+            lost = replace(lost, manifest={**lost.manifest, "personal": digest})
+            write_manifest(folder, lost.manifest)
+    history = read_round_metrics(folder, lost.config, data.n if joins else 0)
     rows = [] if history is None else history_to_rows(history)
     write_checkpoint(
         folder,
@@ -162,21 +235,12 @@ def _rebuild_checkpoint(lost: UnfinishedRun, execution: ExecutionConfig) -> None
         ledger=read_ledger(folder, manifest, lost.config).head,
         keep=2,
     )
+    return lost
 
 
-def _check_losses(folder: RunFolder, distance: float) -> None:
-    """Verify a replay by its losses, for lack of a sketch of the committed state."""
-    if distance > TOLERANCE:
-        raise ReplayDivergedError(
-            f"replay: the losses of training must be within {TOLERANCE:g} of those in "
-            f"{folder.root}/results.jsonl, relative to their norm, got {distance:.3g}; "
-            "use the data, versions and processor type that trained it"
-        )
-    _log.warning(
-        "%s has no sketch of its committed state, so only the ledger and the losses of "
-        "training verify the restored one",
-        folder.root,
-    )
+def _only_trains(outcome: Outcome) -> bool:
+    """Return whether a request only ran more of the rounds that the losses verify."""
+    return type(outcome.protocol) is FineTune and outcome.protocol.epsilon is None
 
 
 def _train_until(
@@ -192,7 +256,13 @@ def _train_until(
     if run is not None:
         plan = replace(plan, topology=run.topology, data=run.data, joins=run.joins)
         start = TrainingSnapshot(state=run.state, recorded=None)
-    trained = train(plan, label="replaying", start=start, keeps_record=run is None)
+    trained = train(
+        plan,
+        label="replaying",
+        start=start,
+        keeps_record=run is None,
+        ahead=0 if run is None else run.ahead,
+    )
     if run is None:
         return trained
     info = {**trained.info, "requests": run.requests}

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -217,7 +218,7 @@ def test_curvature_statistics_belong_to_the_restored_state(tmp_path):
 
 @pytest.mark.parametrize(
     ("released", "message"),
-    [(False, "r0: the result must be within"), (True, "losses of training must be")],
+    [(False, "r0: the result must be within"), (True, "must have losses within")],
 )
 def test_a_state_that_differs_by_more_is_not_restored(tmp_path, released, message):
     with elsewhere(start=0.1):
@@ -226,7 +227,46 @@ def test_a_state_that_differs_by_more_is_not_restored(tmp_path, released, messag
         as_released(tmp_path)
     with pytest.raises(ReplayDivergedError, match=message):
         restored(tmp_path)
-    assert not (tmp_path / "done.json").exists()
+    assert not (tmp_path / "state/final.safetensors").exists()
+
+
+@pytest.mark.parametrize(
+    ("protocol", "off", "message"),
+    [
+        ("newton-fisher", {"noise": 0.1}, "r0: noise_norm must be within"),
+        ("at-peer", {}, "r0: the result must have the committed digest, got other"),
+    ],
+)
+def test_without_a_sketch_a_result_needs_measurements_that_agree(
+    tmp_path, protocol, off, message
+):
+    with elsewhere(**off):
+        commit(trained(tmp_path), protocol)
+    as_released(tmp_path)
+    (tmp_path / "state/final.safetensors").unlink()
+    before = {x: x.read_bytes() for x in tmp_path.rglob("*") if x.is_file()}
+    with pytest.raises(ReplayDivergedError, match=message):
+        resume_and_replay_requests(tmp_path, data=DATA)
+    assert {x: x.read_bytes() for x in tmp_path.rglob("*") if x.is_file()} == before
+
+
+def test_rounding_does_not_excuse_other_bits_from_the_same_start(tmp_path):
+    commit(trained(tmp_path), FineTune(rounds=2))
+    as_released(tmp_path)
+    place = tmp_path / "outcomes/r0.fine-tune/outcome.json"
+    edit(place, lambda known: known["protocol"].update(learning_rate=0.01))
+    with pytest.raises(ReplayDivergedError, match="no sketch or measurement"):
+        restored(tmp_path)
+
+
+@pytest.mark.parametrize("later", ["rounds", "copy"])
+def test_later_rounds_or_a_kept_copy_verify_a_result_without_a_sketch(tmp_path, later):
+    with elsewhere():
+        run = commit(trained(tmp_path), "at-peer", keep_checkpoints=later == "copy")
+        run = run.train(3) if later == "rounds" else run
+    as_released(tmp_path)
+    shutil.rmtree(tmp_path / "ckpt", ignore_errors=True)
+    assert_close(restored(tmp_path).state.params, run.state.params)
 
 
 def test_the_sketch_must_be_that_of_the_committed_state(tmp_path):
