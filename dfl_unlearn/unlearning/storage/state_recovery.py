@@ -119,7 +119,8 @@ def _locked_without_trace_of_refusal(folder: RunFolder) -> Iterator[None]:
 
 def _restore(lost: UnfinishedRun, execution: ExecutionConfig) -> None:
     """Recompute a run's stored state, unless a checkpoint is as recent."""
-    folder = lost.folder
+    folder, plan = lost.folder, lost.training_plan(execution)
+    plan.check_memory(stored=True)
     try:
         start = load_latest_checkpoint(folder, lost.identity)
     except ResumeWouldUndoUnlearningError:
@@ -129,11 +130,11 @@ def _restore(lost: UnfinishedRun, execution: ExecutionConfig) -> None:
         check_samples_kept(folder, lost.manifest)
         lost = _rebuild_checkpoint(lost, execution)
     elif folder.is_done:
-        verify_repeated_training(lost, lost.training_plan(execution), start)
+        verify_repeated_training(lost, plan, start)
         _mark_unfinished(folder)
     else:
         return
-    train_in_folder(lost, lost.training_plan(execution), verified=True)
+    train_in_folder(lost, plan, verified=True)
 
 
 def _mark_unfinished(folder: RunFolder) -> None:
