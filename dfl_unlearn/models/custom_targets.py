@@ -44,7 +44,7 @@ def _batch_scores(
 ) -> Tensor:
     if metric is not None:
         values = torch.as_tensor(metric(outputs, labels), device=labels.device)
-    elif model._loss is not None and model._loss.sums:
+    elif model._loss is not None and model._loss.reduction == "sum":
         values = -model.module_losses(outputs, labels)
     else:
         values = -model.module_batch_loss(outputs, labels)

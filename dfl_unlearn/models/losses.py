@@ -104,6 +104,8 @@ class CustomLoss:
 
     Attributes:
         signed: Whether it expects -1 and 1 for the classes 0 and 1.
+        reduction: That of a torch loss, unless it is the plain mean. It is set only
+            then, so that a sweep of version 0.2.0 repeats just these cases.
         coupling: Why training calls ``of_batch``; "" if that is the mean over the
             samples. ``models.modules.loss_probe`` decides.
         one_at_a_time: Whether a sample's loss is that of a batch of this sample alone,
@@ -112,6 +114,7 @@ class CustomLoss:
     """
 
     signed = False
+    reduction: str | None = None
     coupling = ""
     one_at_a_time = False
     needs_pairs = False
@@ -124,6 +127,11 @@ class CustomLoss:
         self._way: dict[torch.dtype, int] = {}
         if not as_given and self._loss is not loss:
             self._reduced = CustomLoss(loss, as_given=True)
+            reduction = getattr(loss, "reduction", "none")
+            weighs = getattr(loss, "weight", None) is not None
+            weighs |= getattr(loss, "ignore_index", None) not in (None, -100)
+            if reduction != "none" and (reduction != "mean" or weighs):
+                self.reduction = reduction
 
     @property
     def holders(self) -> object:
@@ -137,12 +145,6 @@ class CustomLoss:
     def of_numbers(self) -> bool:
         """Whether it is a torch loss that compares each output with its own target."""
         return isinstance(self._loss, _FloatTargetLoss)
-
-    @property
-    def sums(self) -> bool:
-        """Whether it is a torch loss with ``reduction="sum"``."""
-        loss = self._reduced and self._reduced._loss
-        return getattr(getattr(loss, "loss", loss), "reduction", None) == "sum"
 
     def unreduced(self) -> "CustomLoss":
         """Return a copy that trains by the mean of the unreduced losses."""

@@ -1,6 +1,7 @@
 """A run that version 0.2.0 stored goes on as it was trained."""
 
 import json
+import logging
 from dataclasses import replace
 
 import pytest
@@ -15,6 +16,7 @@ from dfl_unlearn import (
     resume,
     simulate,
 )
+from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 
 CONFIG = SimulationConfig(rounds=4)
 WEIGHTS = torch.tensor([0.1, 0.2, 3.0])
@@ -73,3 +75,26 @@ def test_version_0_2_0_cannot_open_a_run_that_it_would_train_differently(tmp_pat
     assert manifest_of(tmp_path)["format"] == 4
     resumed = resume(tmp_path, rounds=4, model=users())
     assert resumed.digest == simulate("ring", data, users(), CONFIG).digest
+
+
+def test_a_script_without_logging_sees_the_warning(tmp_path, monkeypatch, capsys):
+    users, equivalent = MODELS["class weights"]
+    data = PeerData.load("gaussian-classes", peers=3)
+    simulate("ring", data, equivalent(), replace(CONFIG, rounds=2), folder=tmp_path)
+    manifest = manifest_of(tmp_path)
+    del manifest["module_rules"]
+    (tmp_path / "manifest.json").write_text(json.dumps(manifest))
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])
+        resume(tmp_path, rounds=3, model=users())
+    assert capsys.readouterr().err.count("loss: stays the mean") == 1
+
+
+def test_a_sweep_repeats_the_cases_whose_loss_now_reduces_in_its_own_way():
+    def digest(**options):
+        return source_digest(plain(nn.CrossEntropyLoss(WEIGHTS, **options)))
+
+    used = plain(nn.CrossEntropyLoss(WEIGHTS))
+    simulate("ring", PeerData.load("gaussian-classes", peers=3), used, CONFIG)
+    assert source_digest(used) == digest()
+    assert len({digest(), digest(reduction="sum"), digest(reduction="none")}) == 3

@@ -156,7 +156,8 @@ def _trainable(module: nn.Module) -> list[Tensor]:
 def _with_weights(module: nn.Module, weights: Tensor) -> nn.Module:
     found = copy.deepcopy(module)
     sizes = [parameter.numel() for parameter in _trainable(found)]
-    if sum(sizes) == len(weights):
+    if sum(sizes) <= len(weights):  # running statistics follow the parameters
+        weights = weights[: sum(sizes)]
         with torch.no_grad():
             for own, part in zip(_trainable(found), weights.split(sizes), strict=True):
                 own.copy_(part.view_as(own))

@@ -30,7 +30,10 @@ from dfl_unlearn.topology.graph import Topology
 
 _INSTALLED = {"site-packages", "dist-packages"}
 _MUTATORS = {"append", "extend", "add", "update", "setdefault", "pop", "clear"}
-_CACHES = {"_tried", "_moved", "_way"}  # of this package's models and losses
+_CACHES = {  # what this package's models and losses derive from their other attributes
+    *("_tried", "_moved", "_way", "_reduced"),
+    *("coupling", "one_at_a_time", "needs_pairs", "least_batch"),
+}
 
 
 def source_digest(value: object, *, weights: bool = True) -> str:

@@ -36,6 +36,12 @@ class FolderLogHandler(logging.Handler):
         """Write one record; forked child processes write nothing."""
         if os.getpid() != self._process:
             return
+        # Python prints warnings only while there is no handler, and this one is none
+        # that the user has asked for.
+        handlers = logging.getLogger("dfl_unlearn").handlers + logging.root.handlers
+        console = logging.lastResort
+        if console and handlers == [self] and record.levelno >= console.level:
+            console.handle(record)
         message = validate.strip_control_chars(record.getMessage())
         line = to_json(
             LOG,
