@@ -14,7 +14,7 @@ fire in at least 95 % of 20 seeds and to stay silent in all of them without the 
   transport check, which can only be as honest as the stamp. The guesser of worlds finds
   it as long as the old model moves the network by more than the noise, or the peers
   apart from each other, as here; below it nobody does.
-* Batch-norm statistics cannot carry the forgotten rows: such a model is refused.
+* Batch-norm statistics cannot carry the forgotten rows: these are in no batch.
 """
 
 import pytest
@@ -24,8 +24,7 @@ from mutations.planted import BUGS, GUESS
 from noises import noise_of
 from torch import nn
 
-from dfl_unlearn.errors import UnsupportedModelError
-from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn import ForgetRequest, LocalSteps, PeerData, SimulationConfig, simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
@@ -98,7 +97,10 @@ class Normalized(nn.Module):
 
 
 def test_batch_norm_statistics_of_forgotten_rows_cannot_exist():
-    with pytest.raises(
-        UnsupportedModelError, match=r"'norm' must process every sample"
-    ):
-        FlatModel.from_module(Normalized(), "cross-entropy")
+    rows = torch.randn(8, 6, generator=torch.Generator().manual_seed(0))
+    part = rows, torch.arange(8) % 3
+    data = PeerData.from_tensors([part], test=part)
+    retained = data.without(ForgetRequest.samples(0, [0, 1]).resolve(data))
+    config = SimulationConfig(rounds=1, local=LocalSteps(batch_size=None))
+    module = simulate("single", retained, Normalized(), config).module(0)
+    assert torch.allclose(module.norm.running_mean, 0.1 * rows[2:].mean(0))

@@ -30,7 +30,10 @@ from dfl_unlearn.topology.graph import Topology
 
 _INSTALLED = {"site-packages", "dist-packages"}
 _MUTATORS = {"append", "extend", "add", "update", "setdefault", "pop", "clear"}
-_CACHES = {"_tried", "_moved", "_way"}  # of this package's models and losses
+_CACHES = {  # what this package's models and losses derive from their other attributes
+    *("_tried", "_moved", "_way", "_reduced"),
+    *("coupling", "one_at_a_time", "needs_pairs", "least_batch"),
+}
 
 
 def source_digest(value: object, *, weights: bool = True) -> str:
@@ -136,7 +139,10 @@ class _Digester:
         if isinstance(value, PeerData):
             yield from _data_parts(value)
         elif is_dataclass(value):
-            yield from (getattr(value, f.name, None) for f in fields(value))
+            own_fields = (
+                f for f in fields(value) if f.name != "before_features" or not ours
+            )
+            yield from (getattr(value, f.name, None) for f in own_fields)
         elif hasattr(value, "__dict__") and (
             isinstance(value, nn.Module | FlatModel)
             or own

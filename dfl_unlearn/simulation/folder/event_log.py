@@ -36,6 +36,12 @@ class FolderLogHandler(logging.Handler):
         """Write one record; forked child processes write nothing."""
         if os.getpid() != self._process:
             return
+        # Python prints warnings only while there is no handler, and this one is none
+        # that the user has asked for.
+        handlers = logging.getLogger("dfl_unlearn").handlers + logging.root.handlers
+        console = logging.lastResort
+        if console and handlers == [self] and record.levelno >= console.level:
+            console.handle(record)
         message = validate.strip_control_chars(record.getMessage())
         line = to_json(
             LOG,
@@ -79,9 +85,8 @@ def read_intact_log_records(place: Path) -> Iterator[dict[str, str]]:
     """
     if not place.exists():
         return
-    with place.open("rb") as file:
-        for line in file:
-            with suppress(ValueError):
-                record = from_json(line.decode())
-                if isinstance(record, dict) and record.keys() == _FIELDS:
-                    yield record
+    for line in place.read_bytes().split(b"\n"):
+        with suppress(ValueError):
+            record = from_json(line.decode())
+            if isinstance(record, dict) and record.keys() == _FIELDS:
+                yield record

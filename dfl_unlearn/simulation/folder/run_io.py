@@ -23,6 +23,7 @@ from torch import nn
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import together, write_file
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.joined_peers import DESCRIBED, first_peers
@@ -98,6 +99,7 @@ from dfl_unlearn.simulation.folder.joined_peers import (
     write_join,
 )
 from dfl_unlearn.simulation.folder.model_manifest import (
+    module_rules_entry,
     read_model,
     write_initial_params,
 )
@@ -208,7 +210,7 @@ def _is_empty(path: Path) -> bool:
     return (
         path.is_dir()
         and not path.is_symlink()
-        and all(place.name.startswith(".lock.tmp-") for place in path.iterdir())
+        and all(place.name.startswith(".lock.tmp-") for place in folder_entries(path))
     )
 
 
@@ -611,6 +613,7 @@ def initial_manifest(
         "training": config_to_dict(config),
         "data": data_entry(data),
         "model": None if model.recipe is None else dict(model.recipe),
+        **module_rules_entry(model),
         "topology": topology_entry(topology),
         "record": None,
         "forgotten": [],
