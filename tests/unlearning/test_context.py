@@ -45,6 +45,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+from tests.several_inputs import Masked, data_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -418,3 +419,11 @@ def test_a_trainer_is_told_which_members_it_lacks():
 
     with pytest.raises(InvalidTypeError, match=r"trainer: .*add check, after$"):
         SimulationConfig(trainer=Partial())
+
+
+def test_the_local_module_takes_batches_of_several_inputs():
+    run = simulate("ring", data_of(), Masked(), rounds=1)
+    with context(run).local(1) as local:
+        ((x, _),) = local.batches("forget")
+        expected = run.model.predict(run.state.params[1], x)
+        torch.testing.assert_close(local.module(x), expected)
