@@ -338,9 +338,7 @@ def test_every_gradient_of_a_protocol_is_placed_at_a_peer(run, protocol):
     outcome = unlearn(run, REQUEST, protocol)
     placed = sum(float(samples.sum()) for _, samples in outcome.messages.works)
     cost = outcome.cost
-    # rr-du's bounds are the requester's own work before it sends anything
-    own = 7 if isinstance(protocol, RrDu) else 0
-    assert placed == pytest.approx(cost.gradient_evaluations - own, abs=cost.rounds / 2)
+    assert placed == pytest.approx(cost.gradient_evaluations, abs=cost.rounds / 2)
     pace = UNLIKE.pace(4, run.rng)
     hops = outcome.messages.steps
     assert hops
