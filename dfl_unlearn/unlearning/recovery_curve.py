@@ -103,23 +103,23 @@ class RecoveryCurve:
         }
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> "RecoveryCurve":
+    def from_json(cls, known: Mapping[str, Any]) -> "RecoveryCurve":
         """Return the curve that ``to_json`` described.
 
         Args:
-            stored: The JSON values.
+            known: The JSON values.
 
         Raises:
             ValueError: If they do not describe a curve.
         """
-        sizes = {name: stored[name] for name in ("test_samples", "peers")}
+        sizes = {name: known[name] for name in ("test_samples", "peers")}
         validate.integer(at_least=0, **sizes)
-        rounds = np.array(stored["rounds"])
+        rounds = np.array(known["rounds"])
         if rounds.dtype.kind != "i" or rounds.ndim != 1:
             raise ValueError("a recovery curve whose rounds are not integers")
         series = {name: np.full(len(rounds), np.nan) for name in _SERIES}
-        for name in (name for name in _SERIES if stored[name] is not None):
-            series[name] = x = np.array(stored[name], dtype=np.float64)
+        for name in (name for name in _SERIES if known[name] is not None):
+            series[name] = x = np.array(known[name], dtype=np.float64)
             if x.shape != rounds.shape or not ((x >= 0) & (x <= 1)).all():
                 raise ValueError(f"a recovery curve without one {name} per round")
         return cls(rounds=rounds.astype(np.int64), **{**sizes, **series})
