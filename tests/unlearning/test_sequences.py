@@ -289,10 +289,10 @@ def test_a_star_sends_the_release_through_its_hub(dissemination):
 
 
 def test_a_peer_that_is_left_out_of_the_charge_is_found(monkeypatch):
-    from dfl_unlearn.unlearning.certificates import shared_assumptions
+    from dfl_unlearn.unlearning import context
 
     monkeypatch.setattr(
-        shared_assumptions,
+        context,
         "release_recipients",
         lambda run, request: ("peer:0", "peer:2"),
     )
