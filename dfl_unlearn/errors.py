@@ -308,6 +308,19 @@ class NoiseStreamChangedError(CorruptStateError):
     """The keyed noise generator's output has changed since the run was created."""
 
 
+# --- comparisons -----------------------------------------------------------------
+
+
+class ProtocolCrashError(DflUnlearnError, RuntimeError):
+    """A protocol crashed in ``compare`` or ``benchmark``; the others have finished.
+
+    Attributes:
+        result: What the call would have returned, with the results of the others.
+    """
+
+    result: Any = None
+
+
 # --- the engine ------------------------------------------------------------------
 
 
