@@ -10,6 +10,7 @@ import gc
 import inspect
 import os
 import sys
+import traceback
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
@@ -159,6 +160,9 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
                 "again"
             )
             sys.exit(ResourceError.exit_code)
+        if _passed_through_a_protocol(error):
+            print_error("".join(traceback.format_exception(error)).rstrip())
+            sys.exit(1)
         import platform
 
         print_error(
@@ -179,6 +183,12 @@ def _reject_control_characters(arguments: Sequence[str]) -> None:
                 f"argument: must have no control characters, got {ascii(word)[:200]}; "
                 "type it again"
             )
+
+
+def _passed_through_a_protocol(error: Exception) -> bool:
+    """Return whether an error comes from a protocol, whose author needs its place."""
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(frame.f_code.co_qualname.endswith(".unlearn") for frame, _ in frames)
 
 
 def _is_out_of_memory(error: Exception) -> bool:

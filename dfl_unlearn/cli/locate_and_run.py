@@ -211,7 +211,7 @@ def exit_if_rejected(refusals: "Sequence[Refusal]") -> None:
     for refused in refusals:
         print_error(f"rejected: {refused}")
     if refusals:
-        sys.exit(refusals[0].error.exit_code)
+        sys.exit(getattr(refusals[0].error, "exit_code", 1))
 
 
 def find_run_folder(name: str, *, apps: bool = False) -> Path:

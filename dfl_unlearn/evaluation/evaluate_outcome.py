@@ -722,6 +722,7 @@ def _metric_rows(
     else:
         values = _compute_metric(view, name)
     counted = values[view.members] if values.ndim and len(peers) < view.n else values
+    custom_loss = name == f"{info.set}-loss" and view.model.own_score is not None
     row: Row = {
         **common,
         "world": view.world,
@@ -729,7 +730,7 @@ def _metric_rows(
         "set": info.set,
         "metric": name,
         "value": float(counted.max() if info.network == "max" else counted.mean()),
-        "unit": info.unit,
+        "unit": "" if custom_loss else info.unit,
     }
     row = validate_row(row)  # the peers' rows differ only in built-in values
     each = zip(peers, counted.tolist(), strict=True) if values.ndim else ()

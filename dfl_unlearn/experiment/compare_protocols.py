@@ -2,28 +2,42 @@
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from traceback import format_exception
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    ProtocolCrashError,
+    UnknownNameError,
+)
 from dfl_unlearn.evaluation.metrics import metrics as registered
+from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.run_unlearning import Refusal, try_protocols_on_requests
+from dfl_unlearn.reporting.results.comparison_rows import AGAINST_RETRAINING, Row
+from dfl_unlearn.reporting.results.missing_results import (
+    error_class,
+    is_crash,
+    missing_note,
+    missing_reason,
+)
 from dfl_unlearn.reporting.results.protocol_comparison import (
     ComparisonTable,
-    Row,
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.terminal import table_cells, table_lines
+from dfl_unlearn.reporting.results.table_export import ExportableTable
+from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.unlearning.arguments import (
     as_protocol_instance,
     as_request_list,
@@ -33,14 +47,14 @@ from dfl_unlearn.unlearning.arguments import (
 from dfl_unlearn.unlearning.attempt_identity import protocol_settings_json
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
+from dfl_unlearn.unlearning.protocol_json import REGISTRIES
 
 if TYPE_CHECKING:
     import pandas as pd
 
     from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
 
-Named = UnlearningProtocol | type[UnlearningProtocol] | str
-USUAL = ("newton-fisher", "rr-du", "fine-tune", "retrain")
+Named = UnlearningProtocol | type[UnlearningProtocol] | str | Mapping[str, Any]
 _COSTS = {
     "gradients": "gradient_evaluations",
     "messages": "messages",
@@ -49,12 +63,13 @@ _COSTS = {
     "simulated-seconds": "simulated_seconds",
     "computing-peers": "computing_peers",
 }
+_MOST_ATTACKED = 32  # peers; printing a larger network must not take minutes
 _PREPARATION = ("gradients", "bytes", "simulated-seconds")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
-class ProtocolComparison(ResultsView):
-    """The result of ``compare``: print it, or export a frame, figure or HTML report.
+class ProtocolComparison(ExportableTable, ResultsView):
+    """The result of ``compare``: print it, or export a table, figure or HTML report.
 
     ``comparison["rr-du"]`` is that protocol's outcome, with its models and certificate.
 
@@ -117,7 +132,7 @@ class ProtocolComparison(ResultsView):
 
         side = self._comparison_table
         records = [
-            {"protocol": row.name}
+            {"protocol": row.method}
             | {c.metric: row.scores.get(c.metric, math.nan) for c in side.columns}
             | _cost_and_certificate_columns(row)
             for row in side.rows
@@ -150,14 +165,39 @@ class ProtocolComparison(ResultsView):
         return write_report(self, path)
 
     def __repr__(self) -> str:
-        """Return headline, table and notes."""
-        return "\n".join(table_lines(self._comparison_table))
+        """Return headline, table, legend and notes."""
+        return self._text_table(title=self.headline).to_text()
 
-    def _repr_html_(self) -> str:
+    def _repr_html_(self) -> h.Html:
         """Return headline, table and notes as HTML for notebooks."""
-        head, *rows = table_cells(self._comparison_table)
-        table = h.table(self.headline, head, rows, range(1, len(head) - 1))
-        return str(h.join(table, h.bullet_list(self.notes)))
+        return self._text_table(title=self.headline).to_html()
+
+    def _text_table(
+        self, metrics: Iterable[str] | None = None, title: str = ""
+    ) -> TextTable:
+        also = AGAINST_RETRAINING * all(o.reference is not None for o in self.outcomes)
+        notes = []
+        if (
+            also
+            and self.topology.n > _MOST_ATTACKED
+            and "gap" not in self.shown_metrics
+        ):
+            also = tuple(name for name in also if name != "gap")
+            notes.append(
+                "The gap to retraining is left out, since it fits an attack for each "
+                f"of {self.topology.n:,} peers; pass metrics='gap' to measure it."
+            )
+        table = comparison_tables(self, also=also)[0]
+        table = replace(table, notes=(*table.notes, *notes))
+        missing = [
+            Row(method=r.protocol, world="after", cells={}, runs=0, reason=_reason(r))
+            for r in self.refusals
+        ]
+        title = title or f"Forgetting {table.what}"
+        return table.to_text_table(title, missing, metrics)
+
+    def _crashed(self) -> list[str]:
+        return [r.protocol for r in self.refusals if is_crash(r.error)]
 
 
 def compare(
@@ -172,13 +212,16 @@ def compare(
     """Apply several unlearning protocols to one forget request and compare them.
 
     Every protocol starts from the same run, which is not modified, and no file is
-    written. A protocol that rejects the request is listed below the table; if all
-    reject it, the first error is raised.
+    written. The table is that of ``benchmark`` with one seed. A protocol that rejects
+    the request, the trainer, the model or the record gets a note; if no protocol
+    has a result, the first error is raised.
 
     Args:
         run: The trained run.
         request: The data to forget.
-        protocols: Registered names, or protocol instances with custom settings.
+        protocols: Names, classes, instances, or tables of an experiment file. An
+            unregistered dataclass is registered under its name in lower case, e.g.
+            ``my-protocol``.
         metrics: Registered metrics to show in addition to the default ones.
         reference: Whether to retrain once without the forget set, for the row
             ``retrained``. If the ``retrain`` protocol gives the same result, only its
@@ -193,6 +236,9 @@ def compare(
     Raises:
         InvalidArgumentError: If there are several requests, no protocol, or the same
             protocol twice.
+        ProtocolCrashError: If a protocol crashed, once all others have finished. Its
+            cause is the original error, and its ``result`` the comparison of the
+            others.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
@@ -220,40 +266,64 @@ def compare(
     one = asked[0].numbered(run.topology.labels).resolve(run.data)
     one = replace(one, request_id=one.request_id or f"r{run.requests}")
     parts = run.topology, run.model, run.data.num_classes
+    applicable, refusals = [], []
     for protocol in chosen:
-        check_before_training(run.config, one, protocol, label_of(protocol), *parts)
+        name = label_of(protocol)
+        try:
+            check_before_training(run.config, one, protocol, name, *parts)
+        except Exception as error:
+            refusals.append(
+                Refusal(request_id=one.request_id, protocol=name, error=error)
+            )
+        else:
+            applicable.append(protocol)
     with showing_progress(execution.progress), phase("comparing"):
-        outcomes, refusals = try_protocols_on_requests(
+        outcomes, later = try_protocols_on_requests(
             run,
             [one],
-            chosen,
+            applicable,
             reference=reference,
             execution=execution,
             tell=lambda line: None,
             keep=False,
         )
+    refusals += later
+    crashes = [refusal for refusal in refusals if is_crash(refusal.error)]
     if not outcomes:
-        raise refusals[0].error
-    return ProtocolComparison(
+        raise (crashes or refusals)[0].error
+    result = ProtocolComparison(
         run=run,
         outcomes=tuple(outcomes),
         refusals=tuple(refusals),
         shown_metrics=more,
-        remarks=(
-            *warnings,
-            *(f"{r.protocol} rejected the request: {r.error}" for r in refusals),
-        ),
+        remarks=(*warnings, *(missing_note(r.protocol, _reason(r)) for r in refusals)),
     )
+    if crashes:
+        crash = ProtocolCrashError(
+            "protocols: must finish or refuse, got a crash of "
+            f"{', '.join(r.protocol for r in crashes)}; fix it or leave it out; the "
+            "other results are in this error's .result"
+        )
+        crash.result = result
+        for other in crashes[1:]:
+            crash.add_note("".join(format_exception(other.error)))
+        raise crash from crashes[0].error
+    return result
+
+
+def _reason(refusal: Refusal) -> str:
+    error = refusal.error
+    return missing_reason(error_class(error), str(error), crashed=is_crash(error))
 
 
 def _resolve_protocols(given: Iterable[Named] | Named) -> list[UnlearningProtocol]:
-    if isinstance(given, str) or not isinstance(given, Iterable):
-        given = [given]
-    chosen = [as_protocol_instance(each) for each in given]
-    if not chosen:
-        raise InvalidArgumentError(
-            f"protocols: must name at least one, got none; e.g. {list(USUAL)}"
-        )
+    kind: Any = UnlearningProtocol
+    chosen = [
+        parse_dataclass_strict(kind, each, "", registries=REGISTRIES, path="protocols")
+        if isinstance(each, Mapping)
+        else as_protocol_instance(each)
+        for each in listed_protocols(given)
+    ]
     counts = Counter(
         (label_of(each), str(protocol_settings_json(each))) for each in chosen
     )
@@ -270,7 +340,7 @@ def _cost_and_certificate_columns(row: Row) -> dict[str, Any]:
     certificate = None if row.outcome is None else row.outcome.certificate
     prepared = None if row.outcome is None else row.outcome.preparation
     return {key: getattr(row.cost, name, math.nan) for key, name in _COSTS.items()} | {
-        "claim": row.status,
+        "claim": row.claim,
         "epsilon": getattr(certificate, "epsilon", None),
         "delta": getattr(certificate, "delta", None),
         "scope": getattr(certificate, "scope", ""),

@@ -18,7 +18,7 @@ from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import DflUnlearnError, NumericalError, RefusedError
+from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, NETWORK, ResultsTable
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -51,7 +51,7 @@ class Refusal:
 
     request_id: str
     protocol: str
-    error: DflUnlearnError
+    error: Exception
 
     def __str__(self) -> str:
         """Return request, protocol and reason in one line."""
@@ -87,7 +87,8 @@ def try_protocols_on_requests(
 ) -> tuple[list[Outcome], list[Refusal]]:
     """Apply every protocol to every request, each as a trial on the same run.
 
-    A protocol that rejects a request does not stop the others.
+    A protocol that rejects a request does not stop the others. Without a folder to keep
+    their outcomes, neither does any other error; the caller must report it.
 
     Args:
         run: The trained run.
@@ -103,8 +104,7 @@ def try_protocols_on_requests(
         The outcomes and the rejections.
     """
     folder = run.folder if keep else None
-    # Without a folder, one solver's failure would lose all other outcomes.
-    passed_over = (RefusedError, NumericalError) if folder is None else (RefusedError,)
+    passed_over = Exception if folder is None else RefusedError
     known: list[Outcome] = []
     if folder is not None and (folder / "outcomes").is_dir():
         known = load_outcomes(run)

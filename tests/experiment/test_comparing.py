@@ -96,11 +96,11 @@ def with_changed(result, name, **changes):
 
 def cost_cells(result, tmp_path, name):
     """The cost cells of a row, in the terminal and in the report."""
-    line = next(x for x in str(result).splitlines() if x.startswith(f"  {name} "))
+    *_, line = (x for x in str(result).splitlines() if x.startswith(f"  {name} "))
     page = result.write_report(tmp_path / "report.html").read_text()
     row = re.search(rf"<span data-claim[^>]*>{name}</span>.*?</tr>", page, re.S)[0]
     in_page = re.findall(r'<td class="n">([^<]*)</td>', row)
-    return " ".join(line.rpartition("%")[2].split()), in_page
+    return " ".join(line.split()[1:]), in_page
 
 
 @pytest.mark.long
@@ -162,7 +162,7 @@ def test_a_preparation_is_shown_apart_from_the_cost_of_the_request(result, tmp_p
 )
 def test_the_retrained_model_is_displayed_once(run, protocol, expected):
     found = compare(run, PEER, protocol)
-    in_terminal = re.findall(r"^  \(?([a-z-]+)\)? +[\d.]+ %", str(found), re.M)
+    in_terminal = re.findall(r"^  \(?([a-z-]+)\)? +\d+\.\d ", str(found), re.M)
     in_report = re.findall(
         r'<span (?:class="reference-row"|data-claim="[^"]*")>([^<]+)<',
         report_page(found),

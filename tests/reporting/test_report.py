@@ -122,12 +122,12 @@ def test_the_page_opens_with_the_headline_and_the_rows_of_the_comparison():
     title, sentence = table.headline.split(": ", 1)
     assert f"<h1>{title}</h1>" in top
     assert sentence[1:] in "".join(Page(top).words)
-    assert table.rows[0].name == "before"
+    assert table.rows[0].method == "before"
     for row in table.rows:
         scores = (
             column.format_value(row.scores[column.metric]) for column in table.columns
         )
-        assert " ".join([row.name, *scores]) in Page(top).text
+        assert " ".join([row.method, *scores]) in Page(top).text
 
 
 def test_a_protocols_note_stands_under_the_comparison():

@@ -28,7 +28,7 @@ from dfl_unlearn.cli.output import (
     print_even_if_quiet,
     print_info,
 )
-from dfl_unlearn.errors import ConfigError, InvalidArgumentError
+from dfl_unlearn.errors import ConfigError, InvalidArgumentError, ProtocolCrashError
 
 _ARGUMENTS = {
     "topology": "topology",
@@ -99,14 +99,15 @@ def benchmark(
 
     Example: [bold]dfl-unlearn benchmark --topology ring,server --request class=3
     --protocols fine-tune,retrain --seeds 0,1,2[/bold]. Repeat the command to resume it
-    or to add values. A protocol that does not apply gets a row with the reason. If one
-    fails, the command exits with the code of the first failure.
+    or to add values. A protocol that does not apply gets a note with the reason. If one
+    fails, the command exits with the code of the first failure; a crash also prints
+    its traceback, and leaves only the CSV table.
     """
     from dfl_unlearn._core.files.config_file import parse_override, read_config_file
     from dfl_unlearn.experiment import override
     from dfl_unlearn.experiment.sweeps import failed_cases
     from dfl_unlearn.experiment.sweeps.benchmark import benchmark as run_benchmark
-    from dfl_unlearn.reporting.results.benchmark_trials import NOT_APPLICABLE
+    from dfl_unlearn.reporting.results.missing_results import NOT_APPLICABLE
     from dfl_unlearn.simulation.folder.run_folder import runs_root
 
     set_common_options(runs, as_json, quiet, debug)
@@ -144,13 +145,19 @@ def benchmark(
     arguments |= {"peers": peers, "engine": engine, "progress": not common.quiet}
     folder = runs_root(common.runs) / name
     arguments |= {"ray_address": ray_address, "ray_allow_remote": ray_allow_remote}
+    crash = None
     try:
         result = run_benchmark(**arguments, folder=folder, jobs=jobs)
     except StoppedError as stop:
         message = f"{stop}; completed cases are saved, repeat the command to resume"
         raise StoppedError(stop.signum, message) from None
-    result.to_latex(folder / "benchmark.tex")
-    result.to_markdown(folder / "benchmark.md")
+    except ProtocolCrashError as error:
+        result, crash = error.result, error
+    for suffix, export in (("tex", result.to_latex), ("md", result.to_markdown)):
+        if crash:  # an earlier table must not pass for this run's
+            (folder / f"benchmark.{suffix}").unlink(missing_ok=True)
+        else:
+            export(folder / f"benchmark.{suffix}")
     result.to_csv(folder / "benchmark.csv")
     if as_json:
         frame = result.to_frame().astype(object)
@@ -160,7 +167,8 @@ def benchmark(
     else:
         for line in str(result).splitlines():
             print_even_if_quiet(line)
-        print_info(f"Tables: {display_path(folder / 'benchmark.tex')}, .md, .csv")
+        tables = "benchmark.csv" if crash else "benchmark.tex, .md, .csv"
+        print_info(f"Tables: {display_path(folder / tables)}")
         print_info(f"Next: dfl-unlearn report {name}")
     failures = failed_cases(folder)
     failed = [
@@ -169,6 +177,8 @@ def benchmark(
         for trial in block.trials
         if trial.case.name in failures and not trial.reason.startswith(NOT_APPLICABLE)
     ]
+    for traceback in getattr(crash, "__notes__", ()):
+        print_error(traceback)
     for failure in failed:
         print_error(f"failed: {failure}")
     if failed:

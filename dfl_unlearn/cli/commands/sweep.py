@@ -255,6 +255,8 @@ def run_and_print_sweep(
         print_info(f"Tables: {display_path(folder / 'table.csv')}, table.parquet")
         print_info(f"Next: dfl-unlearn report {strip_control_chars(sweep.name)}")
         print_results_path(folder, page=(folder / "report.html").is_file())
+    for traceback in dict.fromkeys(f.traceback for f in failed if f.traceback):
+        print_error(traceback.rstrip())
     for failure in failed:
         print_error(f"failed: {failure}")
     if failed:

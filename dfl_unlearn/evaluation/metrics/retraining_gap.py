@@ -43,5 +43,13 @@ def paired_gap(view: EvaluationView) -> Tensor:
 
 def _metrics_minus_retrained(view: EvaluationView) -> Tensor:
     """Return each peer's metrics minus its retrained model's, shape ``(4, N)``."""
-    reference = view.at("reference")
-    return torch.stack([figure(view) - figure(reference) for figure in _FOUR])
+    return _four_metrics(view) - _four_metrics(view.at("reference"))
+
+
+def _four_metrics(view: EvaluationView) -> Tensor:
+    """Return the metrics of the view's models; the attack is fitted once per model."""
+    return view.cache.get(
+        ("gap", view.cached_as),
+        lambda: torch.stack([metric(view) for metric in _FOUR]),
+        common=view.cached_as != "after",
+    )

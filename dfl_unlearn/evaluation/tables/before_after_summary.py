@@ -14,6 +14,8 @@ from dfl_unlearn.evaluation.tables.row_schema import ATTACKS, NETWORK, WORLDS
 
 _COUNTED = ("bytes", "messages", "gradients", "rounds")
 _BLOCK = ("case", "protocol", "request", "seed")
+OWN_METRICS = ("test-metric", "retain-metric", "forget-metric")
+"""The metrics of a model with a score of its own; higher is better."""
 _GROUP = (*_BLOCK, "metric", "set", "unit")
 _SAME = (*_GROUP, "world", "round", "peer", "settings", "run")
 
@@ -131,7 +133,8 @@ def _summarize_group(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Sum
     reference = network.get("reference")
     measured = any(value is not None for value in network.values())
     withheld = metric.startswith(ATTACKS) and reference is None
-    worst = None if withheld else _worst_peer(peers, over, unit)
+    rising = unit == "fraction" or metric in OWN_METRICS
+    worst = None if withheld else _worst_peer(peers, over, rising)
     after = list(peers["after"].values())
     return Summary(
         case=case,
@@ -153,14 +156,16 @@ def _summarize_group(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Sum
     )
 
 
-def _worst_peer(peers: dict[str, dict[int, float]], over: str, unit: str) -> int | None:
+def _worst_peer(
+    peers: dict[str, dict[int, float]], over: str, rising: bool
+) -> int | None:
     """Return the worst peer after the request; ties go to the lowest index."""
     after, reference = peers["after"], peers["reference"]
     if not after:
         return None
     if over == "forget" and after.keys() <= reference.keys():
         return max(sorted(after), key=lambda i: abs(after[i] - reference[i]))
-    lowest = unit == "fraction" and over != "forget"
+    lowest = rising and over != "forget"
     return (min if lowest else max)(sorted(after), key=after.__getitem__)
 
 

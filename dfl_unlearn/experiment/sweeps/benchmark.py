@@ -14,19 +14,21 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import declared_settings
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.errors import InvalidArgumentError, ProtocolCrashError
 from dfl_unlearn.experiment import (
     build_parts,
     resolved_requests,
 )
-from dfl_unlearn.experiment.compare_protocols import USUAL
 from dfl_unlearn.experiment.in_memory_inputs import OBJECT, holding, object_key
+from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables
 from dfl_unlearn.experiment.sweeps.plan import Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import with_folder_version_defaults
 from dfl_unlearn.experiment.sweeps.run import run_sweep
-from dfl_unlearn.reporting.results.benchmark_table import COLUMNS, BenchmarkTable
-from dfl_unlearn.reporting.results.protocol_comparison import CLASS
+from dfl_unlearn.reporting.results.benchmark_table import FRAME_METRICS, BenchmarkTable
+from dfl_unlearn.reporting.results.comparison_rows import CLASS
+from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan
+from dfl_unlearn.reporting.results.sweep_view import PLAN
 from dfl_unlearn.simulation.simulator import plan_training
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.unlearning.arguments import (
@@ -107,8 +109,8 @@ def benchmark(
 
     Each of the first six arguments is a name, an object, a table of an experiment file,
     or a list of these. Every combination is a case of a sweep; cases share their
-    training and retraining. A protocol that does not apply, or fails, gets a row with
-    the reason.
+    training and retraining. A protocol that does not apply, or whose solver fails, gets
+    a note with the reason.
 
     Args:
         topology: The communication graphs, as ``simulate`` takes them.
@@ -143,6 +145,8 @@ def benchmark(
         InvalidArgumentError: If a list is empty, or a request does not fit the data.
         ConfigError: If a name or a setting is invalid.
         ConfigMismatchError: If the folder holds cases that this call lacks.
+        ProtocolCrashError: If a case crashed, once all others have finished. It shows
+            the traceback, and its ``result`` is the table of the others.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, benchmark
@@ -159,7 +163,7 @@ def benchmark(
         "forget.0": [_request(one) for one in _listed(request=request)],
         PROTOCOL: [
             one if isinstance(one, Mapping | type) else as_protocol_instance(one)
-            for one in _listed(protocols=protocols)
+            for one in listed_protocols(protocols)
         ],
     }
     axes = {
@@ -172,8 +176,7 @@ def benchmark(
         "training": tables.convert(["training"], _training(config, rounds)),
         "evaluation": {
             "metrics": tables.convert(["evaluation", "metrics"], named),
-            # The last one is for the note on convergence.
-            "optional": [*(column.metric for column in COLUMNS), CLASS],
+            "optional": _standard_metrics(folder),
         },
     }
     rest["training"].pop("seed", None)
@@ -198,7 +201,34 @@ def benchmark(
         )
         result = BenchmarkResult.of(folder)
         weakref.finalize(result.view, cleanup.pop_all().close)
+    _raise_if_crashed(result)
     return result
+
+
+def _raise_if_crashed(result: BenchmarkResult) -> None:
+    """Raise an error for crashed trials, with each distinct traceback as a note."""
+    crashed = [t for block in result.blocks for t in block.trials if t.crashed]
+    if not crashed:
+        return
+    error = ProtocolCrashError(
+        f"protocols: must finish or refuse, got a crash of "
+        f"{', '.join(dict.fromkeys(trial.method for trial in crashed))}; fix it and "
+        "repeat the run, which resumes if it has a folder; in Python, the other "
+        "results are in this error's .result"
+    )
+    error.result = result
+    for text in dict.fromkeys(t.case.traceback or t.case.error for t in crashed):
+        error.add_note("\n".join(map(validate.strip_control_chars, text.splitlines())))
+    raise error
+
+
+def _standard_metrics(folder: str | Path | None) -> list[str]:
+    """Return the metrics to measure; a folder keeps its own, which name its cases."""
+    standard = [*FRAME_METRICS, CLASS]
+    if folder is None or not Path(folder, PLAN).is_file():
+        return standard
+    base = read_sweep_plan(Path(folder)).get("base", {})
+    return list(base.get("evaluation", {}).get("optional", standard))
 
 
 def _check_settings(sweep: Sweep) -> None:

@@ -77,7 +77,7 @@ class Receiver:
 
     def run(
         self, arguments: str, inputs: Mapping[str, bytes | None]
-    ) -> tuple[str, str, int] | None:
+    ) -> tuple[str, str, int, str] | None:
         """Run a case; an input is None if it was sent before.
 
         Returns:

@@ -4,12 +4,14 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from traceback import format_exception
 from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import ResourceError, RunLockedError
+from dfl_unlearn.reporting.results.missing_results import error_class, is_crash
 from dfl_unlearn.reporting.results.sweep_cases import UNREADABLE
 from dfl_unlearn.reporting.results.sweep_view import CASE, CASES, FAILURES
 
@@ -19,7 +21,8 @@ class Failure:
     """The failure of one case, after ``seconds``.
 
     ``error`` names the exception class, or the signal that killed the worker.
-    ``exit_code`` is the one that the command line would have returned.
+    ``exit_code`` is the one that the command line would have returned. ``traceback``
+    says where a case crashed; it is empty for a refusal or a killed worker.
     """
 
     case: str
@@ -29,6 +32,7 @@ class Failure:
     message: str
     exit_code: int
     seconds: float
+    traceback: str = ""
 
     def __str__(self) -> str:
         """Return case and reason in one line."""
@@ -73,9 +77,10 @@ def _never_lock() -> AbstractContextManager[None]:
     raise RunLockedError("failures are read only")
 
 
-def describe_error(error: BaseException) -> tuple[str, str, int]:
-    """Return an error's class name, message and command-line exit code."""
+def describe_error(error: BaseException) -> tuple[str, str, int, str]:
+    """Return an error's class, message, exit code and, for a crash, its traceback."""
     code = getattr(error, "exit_code", 1)
+    where = "".join(format_exception(error)) if is_crash(error) else ""
     if isinstance(error, MemoryError) or "can't allocate memory" in str(error):
-        return ResourceError.__name__, f"out of memory ({error})", 5
-    return type(error).__name__, str(error), code
+        return ResourceError.__name__, f"out of memory ({error})", 5, where
+    return error_class(error), str(error), code, where

@@ -5,11 +5,9 @@ and models become references, and metrics become names; these objects are kept b
 """
 
 import os
-import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, fields, is_dataclass, replace
 from functools import partial
-from itertools import count
 from typing import Any
 
 import networkx as nx
@@ -28,6 +26,11 @@ from dfl_unlearn.engine.failures.plan import fault_models
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.evaluation.metrics import MetricInfo, metrics
 from dfl_unlearn.experiment.in_memory_inputs import OBJECT, SECTIONS, object_key
+from dfl_unlearn.experiment.protocol_arguments import (
+    numbered,
+    register_protocols,
+    registered_name,
+)
 from dfl_unlearn.experiment.schema import RequestForm
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.models.flat import FlatModel
@@ -103,7 +106,7 @@ class ObjectTables:
             return _plain_value((kind,), value)
         if id(value) not in self._names:
             held = as_topology(value) if kind == "topology" else value
-            names = _numbered(_display_name(value), "{} ({})")
+            names = numbered(_display_name(value), "{} ({})")
             name = next(n for n in names if object_key(kind, n) not in self.objects)
             self.objects[object_key(kind, name)] = held
             self._names[id(value)] = value, name
@@ -116,7 +119,7 @@ class ObjectTables:
         if id(metric) not in self._names:
             name = next(
                 name
-                for name in _numbered(_registered_name(metric), "{}-{}")
+                for name in numbered(registered_name(metric), "{}-{}")
                 if object_key(metrics.kind, name) not in self.objects
                 and (name not in metrics or metrics.get(name).__module__ == _GIVEN)
             )
@@ -168,28 +171,16 @@ def _request_table(request: ForgetRequest) -> dict[str, Any]:
 
 def _protocol_table(given: Any) -> dict[str, Any]:
     """Return a protocol's table; an unregistered class is registered by its name."""
-    kind = given if isinstance(given, type) else type(given)
-    if not is_dataclass(kind):
-        raise ConfigError(
-            f"unlearning: must be a dataclass, got {kind.__name__}; add "
-            "@dataclass(frozen=True) above its definition"
-        )
-    if unlearners.find(kind) is None and methods.find(kind) is None:
-        own = kind.__module__, kind.__qualname__
-        for name in _numbered(_registered_name(kind), "{}-{}"):
-            known = unlearners.get(name) if name in unlearners else kind
-            if (known.__module__, known.__qualname__) == own:
-                (baselines if name in baselines else protocols).replace(name, kind)
-                break
+    register_protocols([given])
     protocol = as_protocol_instance(given)
     table = {"use": unlearners.name_of(protocol), **_changed_settings(protocol)}
     try:
         protocol_of(form_of(protocol))
     except DflUnlearnError as error:
         raise ConfigError(
-            f"unlearning: the fields of {kind.__name__} must be numbers, strings or "
-            f"tuples of their declared types, got {error}; move other values out of "
-            "its fields"
+            f"unlearning: the fields of {type(protocol).__name__} must be numbers, "
+            f"strings or tuples of their declared types, got {error}; move other "
+            "values out of its fields"
         ) from error
     return table
 
@@ -224,15 +215,3 @@ def _display_name(held: Any) -> str:
     name = held if isinstance(held, str) else getattr(held, "name", "")
     unnamed = "data" if isinstance(held, PeerData) else "graph"
     return validate.strip_control_chars(str(name or unnamed))
-
-
-def _registered_name(entry: object) -> str:
-    """Return a class's or function's name in lower case with hyphens."""
-    name = getattr(entry, "__name__", type(entry).__name__)
-    words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|[\W_]+", "-", name)
-    return words.strip("-").lower() or "custom"
-
-
-def _numbered(name: str, pattern: str) -> Iterator[str]:
-    yield name
-    yield from (pattern.format(name, k) for k in count(2))

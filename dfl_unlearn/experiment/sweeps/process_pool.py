@@ -260,7 +260,12 @@ def _receive_result(worker: _Worker) -> CaseResult | None:
 
 
 def failed_result(
-    case: PlannedCase, seconds: float, error: str, message: str, exit_code: int
+    case: PlannedCase,
+    seconds: float,
+    error: str,
+    message: str,
+    exit_code: int,
+    traceback: str = "",
 ) -> CaseResult:
     """Return the result of a failed case."""
     failure = Failure(
@@ -271,6 +276,7 @@ def failed_result(
         message=message,
         exit_code=exit_code,
         seconds=seconds,
+        traceback=traceback,
     )
     return CaseResult(case, seconds, failure)
 

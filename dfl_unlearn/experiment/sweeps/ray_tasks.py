@@ -52,7 +52,7 @@ _KEPT = 4  # datasets, graphs and donors that stay in the object store for later
 class _Answer(NamedTuple):
     """What a task returns: the description of its error, if any, and its files."""
 
-    error: tuple[str, str, int] | None
+    error: tuple[str, str, int, str] | None
     seconds: float
     files: Files
 
@@ -206,7 +206,7 @@ def _fetch_answer(ray: Any, ref: Any, seconds: float) -> _Answer:
             "short of memory, use fewer jobs, and try again with retry_failed"
         )
         name = type(error).__name__
-        return _Answer((name, message, ResourceError.exit_code), seconds, {})
+        return _Answer((name, message, ResourceError.exit_code, ""), seconds, {})
     return answer
 
 
@@ -240,7 +240,7 @@ def _run_task(
             error = (
                 error[0],
                 error[1].replace(str(root), str(place.parents[1])),
-                error[2],
+                *error[2:],
             )
         files = pack_case(root, place.name, donated)
     return _Answer(error, time.monotonic() - began, files)

@@ -27,6 +27,7 @@ from dfl_unlearn.experiment import (
 )
 from dfl_unlearn.experiment.run_unlearning import Refusal
 from dfl_unlearn.experiment.sweeps.plan import case_name_of_config
+from dfl_unlearn.reporting.results.missing_results import error_class
 from dfl_unlearn.reporting.results.protocol_comparison import case_notes
 from dfl_unlearn.reporting.results.sweep_view import CASE
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -96,7 +97,7 @@ def run_case(
                 {
                     "request": refused.request_id,
                     "protocol": refused.protocol,
-                    "error": type(refused.error).__name__,
+                    "error": error_class(refused.error),
                     "message": str(refused.error),
                 }
                 for refused in refusals

@@ -42,7 +42,6 @@ from dfl_unlearn.reporting.html.sweeps.tables import (
     summary_table,
 )
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
-from dfl_unlearn.reporting.results.benchmark_trials import NOT_APPLICABLE
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.recovery_curves import recovery_of_sweep
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
@@ -55,6 +54,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap i
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     utility_vs_epsilon_panels,
 )
+from dfl_unlearn.reporting.results.missing_results import NOT_APPLICABLE
 from dfl_unlearn.reporting.results.sweep_cases import without_ids
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_view import SweepView, shown

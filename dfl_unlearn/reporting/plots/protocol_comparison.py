@@ -37,12 +37,11 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_to_width,
 )
 from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 from dfl_unlearn.reporting.results.protocol_comparison import (
     PREPARATION,
     UNCONVERGED,
-    Column,
     ComparisonTable,
-    Row,
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -200,7 +199,7 @@ def _bar_columns(
 
 def _slower_than_retraining(rows: Sequence[Row]) -> list[str]:
     """Return the protocols whose simulated time exceeds that of retraining."""
-    times = {row.name: row.cost.simulated_seconds for row in rows if row.cost}
+    times = {row.method: row.cost.simulated_seconds for row in rows if row.cost}
     return [name for name in times if times[name] > times.get("retrain", math.inf)]
 
 
@@ -208,14 +207,14 @@ def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
     certificate = row.outcome.certificate if row.outcome else None
     return {
         "forgotten": table.what,
-        "name": row.name,
+        "name": row.method,
         **{column.metric: row.scores.get(column.metric) for column in table.columns},
         "gradients": row.cost.gradient_evaluations if row.cost else None,
         "bytes": row.cost.payload_bytes if row.cost else None,
         "messages": row.cost.messages if row.cost else None,
         "peers": row.cost.computing_peers if row.cost else None,
         "time": row.cost.simulated_seconds if row.cost else None,
-        "claim": row.status,
+        "claim": row.claim,
         "epsilon": certificate.epsilon if certificate else None,
         "delta": certificate.delta if certificate else None,
         "scope": certificate.scope if certificate else None,
@@ -265,11 +264,13 @@ class _TablePainter:
         free = self.width - len(columns) * (least + self._gap) - 0.01
         most = max(free, 0.2 * self.width) if self.narrow else 0.24 * self.width
         names = [
-            wrap_to_width(escape_without_truncating(row.name), most, self._size)
+            wrap_to_width(escape_without_truncating(row.method), most, self._size)
             for row in rows
         ]
         claims = [
-            wrap_to_width(escape_without_truncating(row.claim), most, small_font_size())
+            wrap_to_width(
+                escape_without_truncating(row.guarantee), most, small_font_size()
+            )
             for row in rows
         ]
         left = max(text_width(name, self._size) for name in names)
@@ -348,7 +349,7 @@ class _TablePainter:
         bars = [(column.full, _TRACK)] if column.full else []
         colour = self._colours.get(id(row.outcome))
         bars.append(
-            (value, method_bar(colour, row.status) if colour else _REFERENCE_FILL)
+            (value, method_bar(colour, row.claim) if colour else _REFERENCE_FILL)
         )
         for end, look in bars:
             start, stop = (x + column.relative_position(at) * width for at in (0, end))

@@ -137,7 +137,7 @@ def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> No
         axes.locator_params(axis="x", nbins=4)
         axes.xaxis.set_major_formatter(lambda value, _: format_bytes(value))
     axes.set(xlabel="bytes sent by all peers", ylabel=first.rising_score)
-    if first.data.num_classes:
+    if first.score == "accuracy":
         percent_axis(axes)
     axes.grid(axis="y")
     add_title(figure, "Mean over peers against communication cost")

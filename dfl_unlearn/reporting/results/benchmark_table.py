@@ -6,37 +6,46 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-import numpy as np
-
-from dfl_unlearn._core import html as h
-from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
-from dfl_unlearn._core.stats import format_bytes, format_count, round_up
+from dfl_unlearn._core.stats import format_bytes
+from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.certificate import CLAIMED
-from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, World
 from dfl_unlearn.reporting.results.benchmark_trials import (
     Trial,
     is_request_axis,
     read_trials,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
+from dfl_unlearn.reporting.results.comparison_rows import (
+    COLUMNS,
+    COSTS,
+    RECOVERY,
+    REFERENCES,
+    TRIGGER,
+    Column,
+    Row,
+    cost_scores,
+    format_guarantee,
+    protocol_dependence_note,
+    shared_scores,
+    text_table,
+)
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_display_names,
 )
+from dfl_unlearn.reporting.results.missing_results import missing_note
 from dfl_unlearn.reporting.results.protocol_comparison import (
-    COSTS,
     PREPARATION,
     UNCONVERGED,
-    Column,
     unproven_assumption_notes,
 )
-from dfl_unlearn.reporting.results.seed_summaries import LARGEST
+from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 from dfl_unlearn.reporting.results.sweep_table_export import frame_to_csv
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.reporting.results.table_export import ExportableTable
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
 from dfl_unlearn.unlearning.cost import Cost
@@ -45,115 +54,16 @@ from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 if TYPE_CHECKING:
     import pandas as pd
 
-_RECOVERY = "rounds-to-recover"
-_SETS = {
-    "test": "the held-out test set",
-    "retain": "the remaining training samples",
-    "forget": "the samples to be forgotten",
-}
-_STANDARD = (
-    *(
-        (f"{s}-accuracy", f"{s} accuracy", f"on {w}", "fraction")
-        for s, w in _SETS.items()
-    ),
-    *(
-        (f"{s}-mse", f"{s} MSE", f"mean squared error on {w}", "")
-        for s, w in _SETS.items()
-    ),
-    (
-        "mia-loss-auc",
-        "MIA AUC",
-        "membership inference by the loss; the ideal is the retrained model's value",
-        "",
-    ),
-    (
-        "attack-success",
-        "attack success",
-        "test images with the backdoor trigger that are classified as the target",
-        "fraction",
-    ),
-    (
-        "gap",
-        "gap to retraining",
-        "mean distance in the three accuracies and an entropy attack",
-        "fraction",
-    ),
-    (
-        _RECOVERY,
-        "rounds to recover",
-        "recovery rounds until test accuracy reaches that of retraining",
-        "rounds",
-    ),
-    ("cost-gradient-evaluations", "gradients", COSTS["gradients"], "gradients"),
-    ("cost-payload-bytes", "bytes", COSTS["bytes"], "bytes"),
+_SETS = ("test", "retain", "forget")
+FRAME_METRICS = (
+    *(f"{part}-{score}" for score in ("accuracy", "mse") for part in _SETS),
+    *("mia-loss-auc", TRIGGER, "gap", RECOVERY),
+    *(f"{part}-{score}" for score in ("loss", "metric") for part in _SETS),
+    *(column.metric for column in COSTS[:2]),
 )
-COLUMNS = tuple(
-    Column(metric=metric, title=title, meaning=meaning, unit=unit)
-    for metric, title, meaning, unit in _STANDARD
-)
-"""The standard columns; those that a sweep names come before the two costs."""
+"""The standard columns of the data frame; named ones come before the two costs."""
+_MOST_REASONS = 20
 _CURVES = ("test-accuracy", "forget-accuracy", "attack-success")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Cell:
-    """Mean and sample standard deviation of the ``count`` finite of ``total`` values.
-
-    Either is NaN if there are too few. For a bound, ``mean`` is the maximum.
-    """
-
-    mean: float
-    std: float
-    count: int
-    total: int
-
-    @classmethod
-    def of(cls, metric: str, values: Sequence[float]) -> "Cell":
-        """Aggregate the values of one metric."""
-        finite = np.array([value for value in values if math.isfinite(value)])
-        mean = float(finite.mean()) if len(finite) else math.nan
-        std = float(finite.std(ddof=1)) if len(finite) > 1 else math.nan
-        if metric in LARGEST:
-            mean, std = float(np.max(values)), math.nan
-        return cls(mean=mean, std=std, count=len(finite), total=len(values))
-
-
-@dataclass(frozen=True, kw_only=True)
-class Row:
-    """One method in one setting.
-
-    Attributes:
-        method: ``before``, ``retrained``, or a protocol.
-        world: ``before``, ``reference``, or ``after`` for a protocol.
-        cells: The measured metrics.
-        runs: Number of results: seeds times requests.
-        claim: The weakest certificate status; "" where none applies.
-        epsilon: The largest guaranteed epsilon; None unless every run has one.
-        guarantee: Both as text.
-        reason: Why results are missing, or "".
-    """
-
-    method: str
-    world: World
-    cells: Mapping[str, Cell]
-    runs: int
-    claim: str = ""
-    epsilon: float | None = None
-    guarantee: str = ""
-    reason: str = ""
-
-    def text(self, column: Column) -> str:
-        """Format a cell; fractions are percentages, without the sign."""
-        cell = self.cells.get(column.metric)
-        if cell is None:
-            return ""
-        if not math.isfinite(cell.mean):
-            return "not reached" if column.metric == _RECOVERY else "-"
-        text = _format_number(column, cell.mean)
-        counted = column.unit in ("gradients", "bytes")
-        if cell.std > 0 or (cell.std == 0 and not counted):
-            text += f" ± {_format_number(column, cell.std)}"
-        return text + f" ({cell.count}/{cell.total})" * (cell.count < cell.total)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -167,12 +77,12 @@ class Block:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
-class BenchmarkTable:
+class BenchmarkTable(ExportableTable):
     """A sweep's results with a row per method and setting, and a column per metric.
 
     Attributes:
         view: The sweep.
-        columns: The metrics that were measured.
+        columns: The metrics of ``to_frame``.
         blocks: The rows of each setting and request.
         notes: Caveats, e.g. that training had not converged.
     """
@@ -250,96 +160,25 @@ class BenchmarkTable:
         names = ["setting", *axes, "method", "seed", "request_id", "round", *_CURVES]
         return pd.DataFrame(records, columns=names)
 
-    def to_latex(
-        self,
-        path: str | Path | None = None,
-        *,
-        metrics: Iterable[str] | None = None,
-        document: bool = False,
-    ) -> str:
-        r"""Return the table as a ``tabular``, which needs ``\usepackage{booktabs}``.
-
-        Args:
-            path: A file to write it to as well, or None.
-            metrics: The columns to keep, by metric name; None keeps all.
-            document: Whether to return a whole document that ``pdflatex`` compiles.
-
-        Returns:
-            The source, in ASCII, with the notes as comments.
-        """
-        return _written(self._text_table(metrics).to_latex(document=document), path)
-
-    def to_markdown(
-        self, path: str | Path | None = None, *, metrics: Iterable[str] | None = None
-    ) -> str:
-        """Return one Markdown table per setting; see ``to_latex``."""
-        return _written(self._text_table(metrics).to_markdown(), path)
-
     def to_csv(self, path: str | Path) -> Path:
         """Write ``to_frame()`` as CSV, in which no text is a spreadsheet formula."""
         write_file(Path(path), frame_to_csv(self.to_frame()))
         return Path(path)
 
-    def __repr__(self) -> str:
-        """Return the tables, their legend and the notes."""
-        return self._text_table().to_text()
-
-    def _repr_html_(self) -> h.Html:
-        """Return the tables and the notes as HTML, for notebooks and reports."""
-        return self._text_table().to_html()
-
     def _text_table(self, metrics: Iterable[str] | None = None) -> TextTable:
-        known = {column.metric: column for column in self.columns}
-        chosen = list(known if metrics is None else metrics)
-        chosen = [metrics] if isinstance(metrics, str) else chosen
-        for name in chosen:
-            validate.one_of(tuple(known), metrics=name)
-        columns = [known[name] for name in chosen]
-
-        def cells(row: Row) -> list[str]:
-            name = row.method if row.world == "after" else f"({row.method})"
-            if not row.runs:
-                return [name, row.reason]
-            return [name, *map(row.text, columns), row.guarantee]
-
-        seeds = len(self.view.seeds)
-        over = f"{seeds} seed{'s' * (seeds > 1)}"
+        over = counted(len(self.view.seeds), "seed")
         if any(t.group != t.request_id for b in self.blocks for t in b.trials):
             over += " and the peers forgotten in turn"
-        caption = (
-            f"Mean ± standard deviation over {over}; metrics are means over peers."
-        )
-        rows = [row for block in self.blocks for row in block.rows]
-        if any("/" in row.text(column) for row in rows for column in columns):
-            caption += " (k/n): only k of n runs have a value."
-        titles = (c.title + " (%)" * (c.unit == "fraction") for c in columns)
-        return TextTable(
-            head=["", *titles, "guarantee"],
-            sections=[(b.title, list(map(cells, b.rows))) for b in self.blocks],
-            caption=caption,
-            legend={c.title: c.meaning for c in columns if c.meaning}
-            | {"guarantee": "the weakest certificate and the largest ε of all runs"},
-            notes=self.notes,
+        return text_table(
+            [(block.title, block.rows) for block in self.blocks],
+            self.columns,
+            self.notes,
+            over="" if over == "1 seed" else over,
+            metrics=metrics,
         )
 
-
-def _written(text: str, path: str | Path | None) -> str:
-    if path is not None:
-        write_file(Path(path), text.encode())
-    return text
-
-
-def _format_number(column: Column, value: float) -> str:
-    if column.unit == "fraction":
-        return f"{100 * value:.1f}"
-    if column.unit == "rounds":
-        return f"{value:.1f}"
-    if column.unit in ("gradients", "bytes"):
-        rounded = float(f"{value:.3g}")  # so that 999.7 k becomes 1 M
-        return (format_bytes if column.unit == "bytes" else format_count)(rounded)
-    if column.metric in LARGEST:
-        return f"{round_up(value):g}"
-    return f"{value:.3f}" if column.metric.endswith("-auc") else f"{value:.3g}"
+    def _crashed(self) -> list[str]:
+        return [t.method for b in self.blocks for t in b.trials if t.crashed]
 
 
 def _blocks(trials: Sequence[Trial], names: Mapping[str, str]) -> tuple[Block, ...]:
@@ -381,12 +220,7 @@ def _rows(trials: Sequence[Trial]) -> tuple[Row, ...]:
     for trial in trials:
         methods.setdefault(trial.method, []).append(trial)
     tried = [_method_row(method, own) for method, own in methods.items()]
-    # Every protocol's rows repeat the original and the retrained models.
-    runs = list({(t.case.seed, t.request_id): t for t in trials if t.attempt}.values())
-    before, again = (
-        Row(method=name, world=world, cells=_cells(runs, world), runs=len(runs))
-        for name, world in _REFERENCES
-    )
+    before, again = (_reference_row(trials, world)[0] for world in REFERENCES)
     repeated = any(
         row.method == "retrain" and again.cells.items() <= row.cells.items()
         for row in tried
@@ -395,28 +229,49 @@ def _rows(trials: Sequence[Trial]) -> tuple[Row, ...]:
     return (*(row for row in references if row.cells), *tried)
 
 
-_REFERENCES: tuple[tuple[str, World], ...] = (
-    ("before", "before"),
-    ("retrained", "reference"),
-)
+def _reference_row(trials: Sequence[Trial], world: World) -> tuple[Row, set[str]]:
+    """Return the original or retrained model's row, and the metrics that it lacks.
+
+    Every protocol's trial measures that model again; see ``shared_scores``.
+    """
+    runs: dict[tuple[int, str], list[Mapping[str, float]]] = {}
+    for trial in (trial for trial in trials if trial.attempt):
+        key = trial.case.seed, trial.request_id
+        runs.setdefault(key, []).append(_scores(trial, world))
+    merged = [shared_scores(measured) for measured in runs.values()]
+    dependent = {metric for _, differing in merged for metric in differing}
+    cells = _cells(shared for shared, _ in merged)
+    cells = {metric: cells[metric] for metric in cells if metric not in dependent}
+    row = Row(method=REFERENCES[world], world=world, cells=cells, runs=len(runs))
+    return row, dependent
 
 
-def _cells(trials: Sequence[Trial], world: World) -> dict[str, Cell]:
+def _scores(trial: Trial, world: World) -> dict[str, float]:
+    scores = {
+        metric: value
+        for metric, value in trial.scores.get(world, {}).items()
+        # An attack's value means nothing without that of the retrained model.
+        if not metric.startswith(ATTACKS) or metric in trial.scores.get("reference", ())
+    }
+    if world != "after":
+        return scores
+    with reraise_as_corruption(trial.case.folder):
+        costs = cost_scores(Cost(**trial.record["cost"]))
+        return {metric: float(value) for metric, value in costs.items()} | scores
+
+
+def _cells(runs: Iterable[Mapping[str, float]]) -> dict[str, Cell]:
     values: dict[str, list[float]] = {}
-    for trial in trials:
-        for metric, value in trial.scores.get(world, {}).items():
-            # An attack's value means nothing without that of the retrained model.
-            if not metric.startswith(ATTACKS) or metric in trial.scores.get(
-                "reference", ()
-            ):
-                values.setdefault(metric, []).append(value)
-    return {metric: Cell.of(metric, found) for metric, found in values.items()}
+    for scores in runs:
+        for metric, value in scores.items():
+            values.setdefault(metric, []).append(value)
+    return {metric: Cell.of(metric, each) for metric, each in values.items()}
 
 
 def _method_row(method: str, trials: Sequence[Trial]) -> Row:
     done = [trial for trial in trials if trial.attempt]
     reason = next((trial.reason for trial in trials if trial.reason), "")
-    cells = _cells(done, "after")
+    cells = _cells(_scores(trial, "after") for trial in done)
     row = Row(method=method, world="after", cells=cells, runs=len(done), reason=reason)
     attempts = [trial.attempt for trial in done if trial.attempt]
     if not attempts:
@@ -427,10 +282,9 @@ def _method_row(method: str, trials: Sequence[Trial]) -> Row:
     ]
     known = [bound for bound in bounds if isinstance(bound, int | float)]
     epsilon = max(known) if claim in CLAIMED and len(known) == len(bounds) else None
-    words = [CLAIM_WORDS[claim], *([f"ε = {round_up(epsilon):g}"] if epsilon else [])]
-    states = {trial.record.get("status", "complete") for trial in done} - {"complete"}
-    words += sorted(state.replace("_", " ") for state in states if claim != "pending")
-    return replace(row, claim=claim, epsilon=epsilon, guarantee=", ".join(words))
+    states = (trial.record.get("status", "complete") for trial in done)
+    guarantee = format_guarantee(claim, epsilon, states)
+    return replace(row, claim=claim, epsilon=epsilon, guarantee=guarantee)
 
 
 def _columns(view: SweepView, blocks: Sequence[Block]) -> tuple[Column, ...]:
@@ -441,20 +295,28 @@ def _columns(view: SweepView, blocks: Sequence[Block]) -> tuple[Column, ...]:
         named = plan.get("base", {}).get("evaluation", {}).get("metrics")
         lists = [named, *plan["axes"].get("evaluation.metrics", ())]
         for name in (n for names in lists if isinstance(names, list) for n in names):
-            unit = "" if name.endswith("-auc") else units.get(name, "")
-            meaning = registry.help(name).rstrip(".") if name in registry else ""
-            own[name] = Column(metric=name, title=name, meaning=meaning, unit=unit)
-    standard = {column.metric for column in COLUMNS}
-    added = [column for name, column in own.items() if name not in standard]
+            own[name] = Column.of(name, units.get(name, ""))
+    standard = [COLUMNS[name] for name in FRAME_METRICS]
+    added = [column for name, column in own.items() if name not in FRAME_METRICS]
     measured = {name for block in blocks for row in block.rows for name in row.cells}
-    return tuple(
-        c for c in (*COLUMNS[:-2], *added, *COLUMNS[-2:]) if c.metric in measured
-    )
+    columns = (*standard[:-2], *added, *standard[-2:])
+    return tuple(c for c in columns if c.metric in measured and c.metric in units)
+
+
+def _dependence_notes(block: Block, *, titled: bool) -> Iterator[str]:
+    """Yield the means that each protocol gives the reference rows, if they differ."""
+    dependent = {m for w in REFERENCES for m in _reference_row(block.trials, w)[1]}
+    means: dict[str, dict[World, dict[str, float]]] = {}
+    for method in {trial.method for trial in block.trials if dependent}:
+        own = [trial for trial in block.trials if trial.method == method]
+        means[method] = {w: _reference_row(own, w)[0].scores for w in REFERENCES}
+    for metric in sorted(dependent):
+        yield f"{block.title}: " * titled + protocol_dependence_note(metric, means)
 
 
 def _forgetting_notes(block: Block, *, titled: bool) -> Iterator[str]:
     """Yield a note for each method that forgot almost nothing in a setting."""
-    means = {r.method: {m: c.mean for m, c in r.cells.items()} for r in block.rows}
+    means = {row.method: row.scores for row in block.rows}
     again = means.get("retrained") or means.get("retrain", {})
     for row in (row for row in block.rows if row.world == "after"):
         if note := forgetting_note(
@@ -468,6 +330,15 @@ def _forgetting_notes(block: Block, *, titled: bool) -> Iterator[str]:
 
 
 def _notes(blocks: Sequence[Block]) -> Iterator[str]:
+    reasons = dict.fromkeys(
+        missing_note(row.method, row.reason)
+        for block in blocks
+        for row in block.rows
+        if not row.runs and ":" in row.reason
+    )
+    yield from list(reasons)[:_MOST_REASONS]
+    if more := len(reasons) - min(len(reasons), _MOST_REASONS):
+        yield f"{more:,} more reasons for missing results are in to_frame()."
     said = {  # other notes are derived from the means over seeds instead
         b.title: [
             n for t in b.trials for n in t.case.notes if n.startswith(UNCONVERGED)
@@ -489,6 +360,7 @@ def _notes(blocks: Sequence[Block]) -> Iterator[str]:
                 f"{row.method}{where} has only {row.runs} of its runs; another is "
                 f"{row.reason}".replace("another is failed", "another failed")
             )
+        yield from _dependence_notes(block, titled=len(blocks) > 1)
         yield from _forgetting_notes(block, titled=len(blocks) > 1)
     conditional = {
         trial.method: trial.attempt.certificate

@@ -10,6 +10,7 @@ from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK
+from dfl_unlearn.reporting.results.missing_results import is_deliberate, missing_reason
 from dfl_unlearn.reporting.results.setting_labels import (
     differing_keys,
     flatten_settings,
@@ -22,17 +23,8 @@ from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.unlearning.contracts import label_of
 from dfl_unlearn.unlearning.protocol_json import protocol_of
 
-NOT_APPLICABLE = "not applicable"
 _METHOD_AXIS = re.compile(r"unlearning(\.\d+(\.use)?)?")
 _REQUEST_AXIS = re.compile(r"forget(\.\d+)?")
-_REJECTIONS = (
-    errors.InvalidArgumentError,
-    errors.MissingNeedError,
-    errors.RefusedError,
-    errors.TopologyError,
-    errors.UnsupportedModelError,
-    errors.UnsupportedRequestError,
-)
 
 Scores = Mapping[str, Mapping[str, float]]
 """World -> metric -> the network's value."""
@@ -53,6 +45,7 @@ class Trial:
         record: Its ``outcome.json``.
         scores: Its metrics.
         reason: Why there is no result, or "".
+        crashed: Whether that is a fault, rather than the protocol's own verdict.
     """
 
     case: Case
@@ -65,6 +58,7 @@ class Trial:
     record: Mapping[str, Any] = field(default_factory=dict)
     scores: Scores = field(default_factory=dict)
     reason: str = ""
+    crashed: bool = False
 
 
 def is_request_axis(axis: str) -> bool:
@@ -101,10 +95,13 @@ def read_trials(view: SweepView) -> Iterator[Trial]:
                     yield replace(one, method=method)
             continue
         kind, _, message = case.error.partition(": ")
-        reason = _reason(kind, message) if case.error else "not run yet"
+        crashed = bool(case.traceback or (case.error and not is_deliberate(kind)))
+        reason = "not run yet"
+        if case.error:
+            reason = missing_reason(kind, message, crashed=crashed)
         planned = () if own else view.plan.get("base", {}).get("unlearning", ())
         for name in [name for _, name in own] or map(_protocol_label, planned):
-            yield replace(trial, method=name, reason=reason)
+            yield replace(trial, method=name, reason=reason, crashed=crashed)
 
 
 def _finished_trials(
@@ -138,15 +135,8 @@ def _finished_trials(
             attempt.request, method=name, attempt=attempt, record=record, scores=found
         )
     for refused in blank.case.refused:
-        reason = _reason(refused.error, refused.message)
+        reason = missing_reason(refused.error, refused.message)
         yield of_request(refused.request, method=refused.protocol, reason=reason)
-
-
-def _reason(error: str, message: str) -> str:
-    kind = getattr(errors, error, None)
-    if isinstance(kind, type) and issubclass(kind, _REJECTIONS):
-        return f"{NOT_APPLICABLE}: {message}"
-    return f"failed: {error}: {message}"
 
 
 def _describe_request(form: Mapping[str, Any]) -> str:

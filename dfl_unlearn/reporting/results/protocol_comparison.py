@@ -4,13 +4,12 @@ The terminal, the HTML report, the figure and the data frame are all built from 
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 
-from dfl_unlearn._core.stats import format_bytes, round_up
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.request_description import describe_request
@@ -20,101 +19,45 @@ from dfl_unlearn.engine.training.convergence_warnings import (
     is_score_clearly_better,
 )
 from dfl_unlearn.evaluation.metrics import info_of, metrics
-from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
+from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable, World
+from dfl_unlearn.reporting.results.comparison_rows import (
+    CLASS,
+    COLUMNS,
+    COSTS,
+    REFERENCES,
+    TRIGGER,
+    Column,
+    Row,
+    cost_scores,
+    format_guarantee,
+    protocol_dependence_note,
+    shared_scores,
+    text_table,
+)
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
-    CLAIM_WORDS,
     certificate_status,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.seed_summaries import Cell
+from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
 )
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.cost import Cost
 
-TRIGGER = "attack-success"
-CLASS = "test-accuracy-gone"
 UNCONVERGED = "Training had not converged"
 PREPARATION = "also needs precomputation"
 MOST_NAMED = 5
 """Maximum number of protocols that a headline names; beyond it, a range is given."""
-COSTS = {
-    "gradients": "per-sample gradient evaluations of all peers",
-    "bytes": "total size of all messages",
-    "peers": "number of peers that compute (the unlearned peer may be one of them)",
-    "time": "duration on the simulated network, not wall time",
-}
-"""Names and descriptions of the cost columns."""
-_REFERENCE_MEANING = "the reference to match, trained from scratch on the retain set"
-_ABBREVIATIONS = {"rr-du": "randomized-restart decentralized unlearning (RR-DU)"}
+_NEAR_CHANCE = 0.05
 
 
-@dataclass(frozen=True, kw_only=True)
-class Column:
-    """A metric column of the comparison table.
+class _Measured(NamedTuple):
+    """A protocol's row, its scores of all three models, and their metric rows."""
 
-    ``metric`` is the registered name and the key in ``Row.scores``, ``meaning`` is for
-    the legend, and ``unit`` is ``fraction``, or "" for errors and losses.
-    """
-
-    metric: str
-    title: str
-    meaning: str
-    unit: str = "fraction"
-
-    def format_value(self, value: float | None) -> str:
-        """Format a value, fractions as percentages."""
-        if value is None or math.isnan(value):
-            return "-"
-        return f"{100 * value:.1f} %" if self.unit == "fraction" else f"{value:.3g}"
-
-
-@dataclass(frozen=True, kw_only=True)
-class Row:
-    """One model in the comparison table.
-
-    Attributes:
-        name: ``before``, ``retrained``, or the label of a protocol.
-        world: ``before``, ``reference``, or ``after`` for a protocol.
-        scores: Mean over the peers of each metric that was measured.
-        table: The underlying metric rows, with the value of every peer.
-        outcome: The protocol's outcome; None for the original and the retrained model.
-    """
-
-    name: str
-    world: Literal["before", "reference", "after"]
-    scores: Mapping[str, float]
+    row: Row
+    scores: Mapping[World, Mapping[str, float]]
     table: ResultsTable
-    outcome: Outcome | None = None
-
-    @property
-    def cost(self) -> Cost | None:
-        """The protocol's cost; None for a row without an outcome."""
-        return None if self.outcome is None else self.outcome.cost
-
-    @property
-    def cost_cells(self) -> tuple[str, ...]:
-        """The cells under ``COSTS``; "-" for a cost that was not stored."""
-        return ("",) * len(COSTS) if self.cost is None else _cost_cells(self.cost)
-
-    @property
-    def status(self) -> str:
-        """The certificate's status; ``none`` without one, "" without an outcome."""
-        return (
-            "" if self.outcome is None else certificate_status(self.outcome.certificate)
-        )
-
-    @property
-    def claim(self) -> str:
-        """The displayed guarantee: status, epsilon, and any incomplete status."""
-        if self.outcome is None:
-            return ""
-        words, certificate = CLAIM_WORDS[self.status], self.outcome.certificate
-        if certificate is not None and certificate.epsilon:
-            words += f", ε = {round_up(certificate.epsilon):g}"
-        if self.outcome.status != "complete" and self.status != "pending":
-            words += f", {self.outcome.status.replace('_', ' ')}"
-        return words
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,29 +85,22 @@ class ComparisonTable:
         return next((row for row in self.rows if row.world == "reference"), None)
 
     @property
-    def _retraining_protocol(self) -> str | None:
-        """The protocol whose row repeats that of the reference, if there is one."""
-        reference = self.reference
-        for row in self.rows:
-            if reference and row.outcome and _duplicates_reference(row, reference):
-                return row.outcome.protocol_name
-        return None
-
-    @property
     def displayed_rows(self) -> tuple[Row, ...]:
         """The rows to display: no reference if a retraining protocol repeats it."""
-        if self._retraining_protocol is None:
-            return self.rows
-        return tuple(row for row in self.rows if row is not self.reference)
+        reference = self.reference
+        if reference and any(_duplicates_reference(r, reference) for r in self.rows):
+            return tuple(row for row in self.rows if row is not reference)
+        return self.rows
 
-    @property
-    def row_legend(self) -> dict[str, str]:
-        """Legend entries for the reference row and for abbreviated protocol names."""
-        used = {row.outcome.protocol_name for row in self.rows if row.outcome}
-        terms = {name: text for name, text in _ABBREVIATIONS.items() if name in used}
-        if self.reference is not None:
-            terms[self._retraining_protocol or "retrained"] = _REFERENCE_MEANING
-        return terms
+    def to_text_table(
+        self,
+        title: str,
+        missing: Sequence[Row] = (),
+        metrics: Iterable[str] | None = None,
+    ) -> TextTable:
+        """Return the text table; ``missing`` are the protocols without a result."""
+        sections = [(title, (*self.displayed_rows, *missing))]
+        return text_table(sections, self.columns, self.notes, metrics=metrics)
 
     @property
     def headline(self) -> str:
@@ -176,7 +112,7 @@ class ComparisonTable:
             return "The forget set is empty: the models are unchanged."
         if not self.columns:
             return (
-                f"Forgetting {self.what} with {_join_names([r.name for r in tried])}."
+                f"Forgetting {self.what} with {_join_names([r.method for r in tried])}."
             )
         column = self.columns[0]
         before = _format_rounded(column, self.rows[0])
@@ -186,9 +122,9 @@ class ComparisonTable:
             CLASS: f"test accuracy on {gone} was {before}",
         }.get(column.metric, f"{column.title} was {before}")
         parts = _describe_protocols_per_value(column, tried)
-        if all(row.name != "retrain" for row in tried):
+        if all(row.method != "retrain" for row in tried):
             said = [
-                _format_rounded(column, r) for r in tried if r.name == "fast-retrain"
+                _format_rounded(column, r) for r in tried if r.method == "fast-retrain"
             ]
             again = [
                 _format_rounded(column, r) for r in self.rows if r.world == "reference"
@@ -199,51 +135,30 @@ class ComparisonTable:
         return f"Forgetting {self.what}: before unlearning, {start}.{result}"
 
 
-def default_metric_columns(run: TrainedRun) -> tuple[Column, ...]:
-    """Return the default metric columns for a run, in display order."""
-    score = run.score
-    word = {"mse": "mean squared error"}.get(score, score)
-    return (
-        Column(
-            metric=TRIGGER,
-            title="attack success rate",
-            meaning="fraction of triggered test images misclassified as the "
-            "backdoor's target",
-        ),
-        Column(
-            metric=CLASS,
-            title="forgotten-class accuracy",
-            meaning="accuracy on the test samples of the forgotten class",
-        ),
-        *(
-            Column(
-                metric=f"{part}-{score}",
-                title=f"{part} {'MSE' if score == 'mse' else score}",
-                meaning=f"{word} on {samples}",
-                unit="fraction" if score == "accuracy" else "",
-            )
-            for part, samples in (
-                ("forget", "the samples to be forgotten (the forget set)"),
-                ("test", "the held-out test set"),
-                ("retain", "the remaining training samples (the retain set)"),
-            )
-        ),
-    )
-
-
-def comparison_tables(view: ResultsView) -> tuple[ComparisonTable, ...]:
-    """Return one comparison table per forget request in the view, in order."""
-    columns = {column.metric: column for column in default_metric_columns(view.run)}
-    for name in view.shown_metrics:
-        columns.setdefault(name, _metric_column(name))
+def comparison_tables(
+    view: ResultsView, *, also: Sequence[str] = ()
+) -> tuple[ComparisonTable, ...]:
+    """Return one table per forget request; the rows have the metrics ``also`` too."""
+    scores = (f"{part}-{view.run.score}" for part in ("forget", "test", "retain"))
+    columns = {
+        name: Column.of(name, info_of(metrics.get(name)).unit)
+        for name in (TRIGGER, CLASS, *scores, *view.shown_metrics)
+    }
     tables = view.measured(tuple(columns))
-    groups: dict[ForgetRequest, list[Row]] = {}
+    if more := tuple(name for name in also if name not in columns):
+        pairs = zip(tables, view.measured(more), strict=True)
+        tables = tuple(map(ResultsTable.concat, pairs))
+    groups: dict[ForgetRequest, list[_Measured]] = {}
     for label, asked, outcome, table in zip(
         view.labels, view.asked, view.outcomes, tables, strict=True
     ):
         name = label.replace(f" {asked}", "", 1) if asked else label
-        row = _build_row(name, "after", table, outcome)
-        groups.setdefault(outcome.request, []).append(row)
+        scores_of = _network_scores(table, {*columns, *also})
+        groups.setdefault(outcome.request, []).append(
+            _Measured(
+                _protocol_row(name, outcome, scores_of["after"]), scores_of, table
+            )
+        )
     return tuple(
         _build_table(view, columns.values(), *group) for group in groups.items()
     )
@@ -255,11 +170,11 @@ def case_notes(
     """Return the notes on unconverged training and on protocols that forgot nothing."""
     sign = convergence_warning(run)
     for outcome, table in zip(outcomes, tables, strict=True):
-        known = [_build_row("", world, table) for world in ("before", "reference")]
-        measured = [row for row in known if row.scores]
+        scores = _network_scores(table, COLUMNS)
+        measured = [_row("", w, scores[w]) for w in REFERENCES if scores[w]]
         # Without the accuracy on a forgotten class, keeping it would look like a gain.
-        if outcome.request.kind != "class" or CLASS in known[1].scores:
-            tried = [_build_row(outcome.label, "after", table, outcome)]
+        if outcome.request.kind != "class" or CLASS in scores["reference"]:
+            tried = [_row(outcome.label, "after", scores["after"])]
             sign = sign or _describe_beating_baselines(run, measured, tried)
     idle = [
         outcome_forgetting_note(outcome.label, outcome, table)
@@ -288,41 +203,25 @@ def _duplicates_reference(row: Row, reference: Row) -> bool:
     return np.array_equal(scores, list(reference.scores.values()), equal_nan=True)
 
 
-def _cost_cells(cost: Cost) -> tuple[str, str, str, str]:
-    peers, seconds = cost.computing_peers, cost.simulated_seconds
-    return (
-        f"{cost.gradient_evaluations:,}",
-        format_bytes(cost.payload_bytes),
-        "-" if peers is None else f"{peers:,}",
-        "-" if math.isnan(seconds) else f"{seconds:,.{1 if seconds >= 1 else 2}f} s",
-    )
-
-
-def _metric_column(metric: str) -> Column:
-    """Return the column for any registered metric."""
-    entry = metrics.get(metric)
-    meaning = (entry.__doc__ or metric).strip().partition("\n")[0].rstrip(".")
-    share = info_of(entry).unit == "fraction" and not metric.endswith("-auc")
-    unit = "fraction" if share else ""
-    return Column(metric=metric, title=metric, meaning=meaning, unit=unit)
-
-
 def _build_table(
     view: ResultsView,
     columns: Iterable[Column],
     request: ForgetRequest,
-    tried: Sequence[Row],
+    results: Sequence[_Measured],
 ) -> ComparisonTable:
-    run = view.run
-    reference_rows = [_build_row("before", "before", tried[0].table)]
-    again = (_build_row("retrained", "reference", row.table) for row in tried)
-    reference_rows += [row for row in again if row.scores][:1]
+    run, tried = view.run, [result.row for result in results]
+    reference_rows, dependent = [], set[str]()
+    for world, name in REFERENCES.items():
+        shared, differing = shared_scores(result.scores[world] for result in results)
+        dependent |= differing
+        if shared or world == "before":
+            reference_rows.append(_row(name, world, shared))
     what = describe_request(request, run.topology.labels, run.data)
     if request.kind in ("peer", "class") and not request.is_nothing:
         count = request.size(run.data)
         what = f"{what[:-1]}, " if what.endswith(")") else f"{what} ("
         what += f"{count:,} sample{'' if count == 1 else 's'})"
-    measured = {metric for row in tried for metric in row.scores}
+    measured = {metric for result in results for metric in result.scores["after"]}
     shown = [column for column in columns if column.metric in measured]
     before, *others = (row.scores.get(TRIGGER, math.nan) for row in reference_rows)
     if others and others[0] > 0.8 * before:  # the retain set also teaches the backdoor
@@ -340,33 +239,56 @@ def _build_table(
         notes=(
             *view.remarks,
             *absent,
-            *dict.fromkeys(_table_notes(run, reference_rows, tried)),
+            *(
+                protocol_dependence_note(m, {r.row.method: r.scores for r in results})
+                for m in sorted(dependent)
+            ),
+            *dict.fromkeys(_table_notes(run, reference_rows, results)),
         ),
     )
 
 
-def _build_row(
-    name: str,
-    world: Literal["before", "reference", "after"],
-    table: ResultsTable,
-    outcome: Outcome | None = None,
-) -> Row:
-    scores = {
-        row["metric"]: row["value"]
-        for row in table.rows
-        if row["peer"] == NETWORK and row["world"] == world
+def _network_scores(
+    table: ResultsTable, names: Container[str]
+) -> dict[World, dict[str, float]]:
+    """Return the network's value of some metrics, for each model."""
+    scores: dict[World, dict[str, float]] = {"before": {}, "after": {}, "reference": {}}
+    for row in table.rows:
+        if row["peer"] == NETWORK and row["metric"] in names:
+            scores[row["world"]][row["metric"]] = row["value"]
+    return scores
+
+
+def _row(name: str, world: World, scores: Mapping[str, float]) -> Row:
+    cells = {
+        metric: Cell(mean=value, std=math.nan, count=1, total=1)
+        for metric, value in scores.items()
     }
-    return Row(name=name, world=world, scores=scores, table=table, outcome=outcome)
+    return Row(method=name, world=world, cells=cells, runs=1)
+
+
+def _protocol_row(name: str, outcome: Outcome, scores: Mapping[str, float]) -> Row:
+    claim = certificate_status(outcome.certificate)
+    epsilon = outcome.certificate.epsilon if outcome.certificate else None
+    return replace(
+        _row(name, "after", {**scores, **cost_scores(outcome.cost)}),
+        claim=claim,
+        epsilon=epsilon,
+        guarantee=format_guarantee(claim, epsilon, [outcome.status]),
+        outcome=outcome,
+    )
 
 
 def _table_notes(
-    run: TrainedRun, reference_rows: Sequence[Row], tried: Sequence[Row]
+    run: TrainedRun, reference_rows: Sequence[Row], results: Sequence[_Measured]
 ) -> Iterator[str]:
+    tried = [result.row for result in results]
     for row in tried:
         if row.outcome and row.outcome.preparation:
-            gradients, sent, _, seconds = _cost_cells(row.outcome.preparation)
+            spent = cost_scores(row.outcome.preparation).values()
+            gradients, sent, _, seconds = map(Column.format_value, COSTS, spent)
             yield (
-                f"{row.name} {PREPARATION}, done once before any request and not "
+                f"{row.method} {PREPARATION}, done once before any request and not "
                 f"counted in its row: {gradients} gradients, {sent}, {seconds} of "
                 "simulated time."
             )
@@ -375,16 +297,12 @@ def _table_notes(
     ):
         yield _unconverged_note(sign)
     if _retraining_changes_nothing(reference_rows):
-        yield (
-            "Even retraining hardly changes the forget accuracy, because the retain "
-            "set contains similar samples. That column cannot show unlearning here; "
-            "to see an effect, plant a backdoor or forget a whole class."
-        )
-    for row in tried:
+        yield _uninformative_forget_accuracy_note(run, reference_rows[0].scores)
+    for row, _, table in results:
         assert row.outcome is not None
-        if note := outcome_forgetting_note(row.name, row.outcome, row.table):
+        if note := outcome_forgetting_note(row.method, row.outcome, table):
             yield note
-        if row.outcome.certificate and "conditional" in row.status:
+        if row.outcome.certificate and "conditional" in row.claim:
             yield from unproven_assumption_notes(row.outcome.certificate)
     said: dict[str, list[Row]] = {}
     for row in tried:
@@ -393,7 +311,7 @@ def _table_notes(
             if key.startswith("note"):
                 said.setdefault(str(text), []).append(row)
     for text, rows in said.items():
-        names = _join_names([row.name for row in rows])
+        names = _join_names([row.method for row in rows])
         plain = len(rows) == len(tried) > 1 or names.lower() in text.lower()
         yield text if plain else f"{names}: {text}"
 
@@ -418,7 +336,7 @@ def _describe_beating_baselines(
 
     def score(row: Row) -> float:
         value = row.scores.get(f"test-{run.score}", math.nan)
-        return value if run.score == "accuracy" else -value
+        return -value if run.score in ("mse", "loss") else value
 
     again = reference_rows[1].scores
     if CLASS in again:  # compare only models that have lost the class
@@ -426,7 +344,7 @@ def _describe_beating_baselines(
         reference_rows = reference_rows[1:]
     best = max(tried, key=score, default=reference_rows[-1])
     if is_score_clearly_better(run, score(best), max(map(score, reference_rows))):
-        return f"{best.name} does better on the test set than retraining"
+        return f"{best.method} does better on the test set than retraining"
     return ""
 
 
@@ -440,6 +358,30 @@ def _retraining_changes_nothing(reference_rows: Sequence[Row]) -> bool:
     return abs(before - again) < 0.01
 
 
+def _uninformative_forget_accuracy_note(
+    run: TrainedRun, before: Mapping[str, float]
+) -> str:
+    """Explain why the original and the retrained model have one forget accuracy."""
+    start = "Even retraining hardly changes the forget accuracy"
+    labels = run.data.test.labels
+    if not run.data.num_classes or run.data.label_columns or not len(labels):
+        return f"{start}, so that column cannot show unlearning here."
+    chance = int(labels.bincount().max()) / len(labels)
+    part = min(("test", "forget"), key=lambda s: before.get(f"{s}-accuracy", 1))
+    if (accuracy := before[f"{part}-accuracy"]) < chance + _NEAR_CHANCE:
+        return (
+            f"{start}. The original model has a {part} accuracy of only "
+            f"{100 * accuracy:.1f} %, and always predicting the most frequent class "
+            f"scores {100 * chance:.1f} % on the test set. It may have learned too "
+            "little to forget; train for more rounds, or change the learning rate."
+        )
+    return (
+        f"{start}, because the retain set contains similar samples. That column cannot "
+        "show unlearning here; to see an effect, plant a backdoor or forget a whole "
+        "class."
+    )
+
+
 def _describe_protocols_per_value(column: Column, tried: Sequence[Row]) -> list[str]:
     """Return one phrase per value of a column, naming the protocols that reach it."""
     rows = sorted(tried, key=lambda row: row.scores.get(column.metric, math.inf))
@@ -451,7 +393,7 @@ def _describe_protocols_per_value(column: Column, tried: Sequence[Row]) -> list[
     return [
         f"{value} with "
         + _join_names(
-            [row.name for row in tried if _format_rounded(column, row) == value]
+            [row.method for row in tried if _format_rounded(column, row) == value]
         )
         for value in values
     ]

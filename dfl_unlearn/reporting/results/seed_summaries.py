@@ -1,13 +1,16 @@
 """Aggregation of a sweep's rows over seeds: mean, standard deviation, count, worst.
 
-All operations are vectorized: 200 cases of 64 peers already give a million rows.
+Operations on the peers' rows are vectorized: 200 cases of 64 peers give a million.
 """
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from dfl_unlearn.evaluation.tables.before_after_summary import OWN_METRICS
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 
@@ -32,6 +35,33 @@ VALUES = (
     "how",
     "note",
 )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cell:
+    """Mean and sample standard deviation of the ``count`` finite of ``total`` values.
+
+    Either is NaN if there are too few. For a bound, ``mean`` is the maximum.
+    """
+
+    mean: float
+    std: float
+    count: int
+    total: int
+
+    @classmethod
+    def of(cls, metric: str, values: Iterable[float]) -> "Cell":
+        """Aggregate one metric over seeds; every table and figure does so here."""
+        values = list(values)
+        finite = [value for value in values if math.isfinite(value)]
+        mean = std = math.nan
+        if metric in LARGEST:
+            mean = float(np.max(values))
+        elif len(set(finite)) == 1:  # rounding must not give equal values a spread
+            mean, std = float(finite[0]), 0.0 if finite[1:] else math.nan
+        elif finite:
+            mean, std = float(np.mean(finite)), float(np.std(finite, ddof=1))
+        return cls(mean=mean, std=std, count=len(finite), total=len(values))
 
 
 def summarize_over_seeds(
@@ -64,8 +94,14 @@ def summarize_over_seeds(
     by = ["point", *_LINE]
     network, peers = rows[rows["peer"] == NETWORK], rows[rows["peer"] != NETWORK]
     groups = network.groupby(by, sort=False, observed=True)
-    lines = groups["value"].agg(mean="mean", spread="std", count="count")
-    lines["rows"] = groups.size()
+    lines = groups.size().to_frame("rows")
+    seeds: list[list[float]] = [[] for _ in range(len(lines))]
+    for group, value in zip(groups.ngroup(), network["value"], strict=True):
+        seeds[group].append(value)
+    cells = list(map(Cell.of, lines.index.get_level_values("metric"), seeds))
+    lines["mean"] = np.array([cell.mean for cell in cells], dtype=float)
+    lines["spread"] = np.array([cell.std for cell in cells], dtype=float)
+    lines["count"] = np.array([cell.count for cell in cells], dtype=np.int64)
     lines["withheld"] = groups["withheld"].any()
     lines["infinite"] = groups["infinite"].sum()
     lines = lines.join(_weakest_guarantee(network, claims, by))
@@ -76,12 +112,7 @@ def summarize_over_seeds(
     lines["peer_spread"] = spreads.reindex(lines.index)
     lines["peer_worst"] = _worst_per_group(peers, by).reindex(lines.index)
     lines = lines.reset_index()
-    largest = lines["metric"].isin(LARGEST)
-    lines["how"] = np.where(largest, "max", "mean")
-    bound = groups["value"].max().to_numpy()
-    complete = lines["count"] == lines["rows"]
-    lines["mean"] = lines["mean"].mask(largest, np.where(complete, bound, np.nan))
-    lines["spread"] = lines["spread"].mask(largest)
+    lines["how"] = np.where(lines["metric"].isin(LARGEST), "max", "mean")
     after = lines["world"] == "after"
     lines["claim"] = lines["claim"].where(after, "")
     lines["nominal_epsilon"] = lines["nominal_epsilon"].where(after)
@@ -119,7 +150,8 @@ def _worst_per_group(rows: "pd.DataFrame", by: list[str]) -> "pd.Series[float]":
     on_forgotten = (rows["set"] == "forget") & (rows["world"] != "reference")
     unknown = rows["gap"].isna().groupby([rows[c] for c in by], observed=True)
     by_gap = on_forgotten & ~unknown.transform("any")
-    lowest = (rows["unit"] == "fraction") & (rows["set"] != "forget")
+    rising = (rows["unit"] == "fraction") | rows["metric"].isin(OWN_METRICS)
+    lowest = rising & (rows["set"] != "forget")
     value = rows["extreme"]
     badness = value.where(~lowest, -value).where(~by_gap, rows["gap"])
     first = rows.assign(badness=badness).sort_values(

@@ -74,6 +74,7 @@ class Case:
         seconds: Time until completion or failure; None if unknown.
         refused: The requests that protocols rejected.
         error: Why it failed, or "".
+        traceback: Where it crashed; "" if it did not, or none was recorded.
         notes: Caveats for its results, e.g. that training had not converged.
     """
 
@@ -88,6 +89,7 @@ class Case:
     seconds: float | None = None
     refused: tuple[Refused, ...] = ()
     error: str = ""
+    traceback: str = ""
     notes: tuple[str, ...] = ()
 
 
@@ -236,6 +238,7 @@ def _load_case(
         known = {
             "status": "failed",
             "seconds": failure["seconds"],
+            "traceback": failure.get("traceback", ""),
             "error": validate.strip_control_chars(
                 f"{failure['error']}: {failure['message']}"
             ),
@@ -284,6 +287,7 @@ def _read_last_failures(root: Path) -> dict[str, Mapping[str, Any]]:
     with reraise_as_corruption(place):
         for line in ChecksummedLog(place, _deny_lock, remedy=UNREADABLE).records():
             _check_type(str, **{k: line[k] for k in ("case", "error", "message")})
+            _check_type(str, traceback=line.get("traceback", ""))
             _check_seconds(line["seconds"])
             found[line["case"]] = line
     return found

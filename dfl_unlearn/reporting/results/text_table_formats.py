@@ -6,13 +6,13 @@ Every string is treated as text: nothing in it is markup.
 import re
 import textwrap
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.validate import strip_control_chars
 
-_WIDTH = 100
+WIDTH = 100
 _LATEX = {c: f"\\{c}" for c in "&%$#_{}"} | {
     "\\": r"\textbackslash{}",
     "~": r"\textasciitilde{}",
@@ -68,10 +68,11 @@ class TextTable:
     Attributes:
         head: The column titles.
         sections: Title and rows of each section. A row of two cells is a name and a
-            sentence that takes the place of its other cells.
+            few words that take the place of its other cells.
         caption: What the numbers are.
         legend: Term -> its meaning.
         notes: Caveats.
+        split_at: The column from which plain text that is too wide continues below.
     """
 
     head: Sequence[str]
@@ -79,41 +80,51 @@ class TextTable:
     caption: str
     legend: Mapping[str, str]
     notes: Sequence[str]
+    split_at: int
 
-    def to_text(self) -> str:
+    def to_text(self, *, legend: bool = True) -> str:
         """Return aligned columns, the legend and the notes."""
-        full = [
-            r for _, rows in self.sections for r in rows if len(r) == len(self.head)
-        ]
+        size = len(self.head)
+        full = [r for _, rows in self.sections for r in rows if len(r) == size]
         titles = [
-            textwrap.wrap(
-                title, max(8, *map(len, ("", *cells))), break_long_words=False
-            )
+            textwrap.wrap(title, max([8, *map(len, cells)]), break_long_words=False)
             for title, *cells in zip(self.head, *full, strict=True)
         ]
-        height = max(map(len, titles))
-        head = list(zip(*([""] * (height - len(t)) + t for t in titles), strict=True))
-        widths = [max(map(len, column)) for column in zip(*head, *full, strict=True)]
-        names = (len(row[0]) for _, rows in self.sections for row in rows)
-        widths[0] = max(widths[0], *names, 0)
+        widths = [
+            max(map(len, ["", *title, *cells]))
+            for title, *cells in zip(titles, *full, strict=True)
+        ]
+        widths[0] = max([0, *(len(r[0]) for _, rows in self.sections for r in rows)])
+        parts = [range(1, size)]
+        if sum(widths) + size + 1 > WIDTH and 1 < self.split_at < size - 1:
+            parts = [range(1, self.split_at), range(self.split_at, size)]
+
+        def part_lines(part: range, rows: Sequence[Sequence[str]]) -> Iterator[str]:
+            height = max(len(titles[k]) for k in part)
+            head = zip(*(([""] * height + t)[-height:] for t in titles), strict=True)
+            fits = widths[0] + sum(widths[k] + 2 for k in part) + 2 <= WIDTH
+            for row in (*head, *rows):
+                cells = list(row[1:]) * (part.start == 1)
+                if len(row) == size:
+                    cells = [row[k].rjust(widths[k] * (k < size - 1)) for k in part]
+                if "".join(cells).strip() or part.start == 1:
+                    gap = "  " if fits else " "
+                    yield "  " + gap.join([row[0].ljust(widths[0]), *cells])
+            yield ""
+
         lines = []
         for title, rows in self.sections:
-            lines += [title, ""]
-            for name, *cells, last in (*head, *rows):
-                first = f"  {name:<{widths[0]}}  "
-                if len(cells) + 2 < len(widths):
-                    lines += _wrap(last, first, max(_WIDTH, sum(widths)))
-                else:
-                    numbers = map(str.rjust, cells, widths[1:])
-                    lines.append(first + "  ".join([*numbers, last]))
-            lines.append("")
-        lines += _wrap(self.caption, "  ")
-        width = max(map(len, self.legend), default=0)
-        for term, meaning in self.legend.items():
-            lines += _wrap(meaning, f"  {term:<{width}}  ")
+            lines += [*wrap_lines(title), ""]
+            lines += [line for part in parts for line in part_lines(part, rows)]
+        if legend:
+            lines += wrap_lines(self.caption, first="  ", later="  ")
+            width = max(map(len, self.legend), default=0)
+            for term, meaning in self.legend.items():
+                first = f"  {term:<{width}}  "
+                lines += wrap_lines(meaning, first=first, later=" " * len(first))
         for note in self.notes:
-            lines += _wrap(note, "  Note: ")
-        return "\n".join(strip_control_chars(line).rstrip() for line in lines)
+            lines += wrap_lines(f"Note: {note}", first="  ", later="    ")
+        return "\n".join(strip_control_chars(line).rstrip() for line in lines).rstrip()
 
     def to_markdown(self) -> str:
         """Return one pipe table per section, and the notes."""
@@ -151,12 +162,7 @@ class TextTable:
             for row in rows:
                 cells = [escape_latex(cell.replace(" ± ", "±")) for cell in row]
                 if len(row) < size:
-                    short = textwrap.shorten(
-                        row[1].split(";")[0], max(40, 12 * size), placeholder=" ..."
-                    )
-                    cells[1] = (
-                        rf"\multicolumn{{{size - 1}}}{{l}}{{{escape_latex(short)}}}"
-                    )
+                    cells[1] = rf"\multicolumn{{{size - 1}}}{{l}}{{{cells[1]}}}"
                 lines.append(" & ".join(cells) + r" \\")
         table = "\n".join([*lines, r"\bottomrule", r"\end{tabular}}"])
         return _DOCUMENT % table if document else f"{table}\n"
@@ -204,12 +210,14 @@ def _escape_markdown(text: str) -> str:
     return re.sub(r"([\\`*_\[\]<>|$&~])", r"\\\1", strip_control_chars(text))
 
 
-def _wrap(text: str, first: str, width: int = _WIDTH) -> list[str]:
-    return textwrap.wrap(
-        text,
-        max(width, len(first) + 40),
+def wrap_lines(text: str, *, first: str = "", later: str = "") -> list[str]:
+    """Sanitize and wrap text, without splitting names or a number from its %."""
+    lines = textwrap.wrap(
+        strip_control_chars(text).replace(" %", "\0%"),
+        max(WIDTH, len(first) + 40),
         initial_indent=first,
-        subsequent_indent=" " * len(first),
+        subsequent_indent=later,
         break_long_words=False,
         break_on_hyphens=False,
     )
+    return [line.replace("\0", " ") for line in lines]

@@ -13,9 +13,10 @@ _FRACTIONS = {
     "forget-accuracy": "forget accuracy",
 }
 _ERRORS = {"forget-loss": "forget loss", "forget-mse": "forget MSE"}
-_TITLES = _FRACTIONS | _ERRORS
+_OWN = {"forget-metric": "forget metric"}  # higher is better, on any scale
+_TITLES = _FRACTIONS | _OWN | _ERRORS
 _LITTLE = 0.1  # of the change that retraining makes
-_CLEAR_DROP, _CLEAR_SAMPLES, _CLEAR_FACTOR = 0.05, 5, 1.5
+_CLEAR_DROP, _CLEAR_SAMPLES, _CLEAR_RISE = 0.05, 5, 0.5
 _UNCHANGED = 0.01
 
 
@@ -56,7 +57,8 @@ def forgetting_note(
 
     if retrained.keys().isdisjoint(known):
         still = all(
-            abs(after[m] - before[m]) < _UNCHANGED * (before[m] if m in _ERRORS else 1)
+            abs(after[m] - before[m])
+            < _UNCHANGED * (1 if m in _FRACTIONS else abs(before[m]))
             for m in known
         )
         if status in CLAIMED or not still:
@@ -104,6 +106,8 @@ def outcome_forgetting_note(name: str, outcome: Outcome, table: ResultsTable) ->
 def _clearly_changed(metric: str, before: float, again: float, samples: float) -> bool:
     """Return whether the retrained models score clearly worse than the original."""
     if metric in _ERRORS:
-        return again > _CLEAR_FACTOR * before
+        return again - before > _CLEAR_RISE * abs(before)  # a loss may be negative
+    if metric in _OWN:
+        return before - again > 2 * _CLEAR_DROP * abs(before)
     few = _CLEAR_SAMPLES / max(samples, 1) if metric == "forget-accuracy" else 0
     return before - again >= max(_CLEAR_DROP, few)

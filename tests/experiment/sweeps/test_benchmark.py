@@ -165,7 +165,8 @@ def test_a_protocol_that_does_not_apply_has_a_row_with_the_reason(example):
     rows = by_method(result).loc["fed-eraser"]
     assert list(rows["runs"]) == [0, 0]
     for text in (str(result), result.to_markdown(), result.to_latex()):
-        assert text.count("not applicable: request: fed-eraser supports peer") == 2
+        assert text.count("not applicable") == 2
+        assert "fed-eraser rejected the request: request: fed-eraser supports" in text
 
 
 def test_every_run_has_its_recovery_curve(example):
@@ -342,7 +343,7 @@ class Plain:
         ({"request": ForgetRequest.whole_peer(7)}, "peer"),
         ({"request": "poisoned"}, "plant one with backdoored"),
         ({"topology": nx.path_graph(5)}, "5 peers and data for 3"),
-        ({"protocols": []}, "protocols: must hold at least one"),
+        ({"protocols": []}, "protocols: must name at least one"),
         ({"protocols": "retrian"}, "did you mean 'retrain'"),
         ({"protocols": ["retrain", "retrain"]}, "drop one of the two"),
         ({"protocols": Plain()}, "must be a dataclass"),

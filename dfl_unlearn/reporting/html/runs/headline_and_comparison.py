@@ -9,12 +9,10 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.engine.trained_run import describe_events
 from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.html.runs.certificates import certificate_blocks
+from dfl_unlearn.reporting.results.comparison_rows import COSTS, Column, Row, row_legend
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.protocol_comparison import (
-    COSTS,
-    Column,
     ComparisonTable,
-    Row,
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -124,7 +122,7 @@ def _comparison_block(view: ResultsView, table: ComparisonTable) -> Html:
     lead = text_formatting.as_sentence(
         table.headline.removeprefix(f"{_title(table)}: ")
     )
-    head = ["model", *(c.title for c in table.columns), *COSTS]
+    head = ["model", *(c.title for c in (*table.columns, *COSTS))]
     rows = (_comparison_row_cells(table, row) for row in table.displayed_rows)
     notes = (*_departure_notes(view, table), *table.notes)
     return h.tag(
@@ -152,20 +150,15 @@ def _comparison_row_cells(table: ComparisonTable, row: Row) -> list[object]:
         _score_cell(column, row.scores.get(column.metric), first=k == 0)
         for k, column in enumerate(table.columns)
     ]
-    if row.cost is None:
-        return [
-            h.tag("span", row.name, class_="reference-row"),
-            *scores,
-            *row.cost_cells,
-            "",
-        ]
-    rest = row.claim.removeprefix(CLAIM_WORDS[row.status]).removeprefix(", ")
+    scores += [h.as_html(row.text(column)) for column in COSTS]
+    if row.outcome is None:
+        return [h.tag("span", row.method, class_="reference-row"), *scores, ""]
+    rest = row.guarantee.removeprefix(CLAIM_WORDS[row.claim]).removeprefix(", ")
     return [
-        h.tag("span", row.name, data_claim=row.claim),  # shown on a narrow screen
+        h.tag("span", row.method, data_claim=row.guarantee),  # shown on a narrow screen
         *scores,
-        *row.cost_cells,
         h.join(
-            text_formatting.certificate_status_badge(row.status),
+            text_formatting.certificate_status_badge(row.claim),
             " ",
             h.tag("span", rest, class_="whole"),
         ),
@@ -194,9 +187,9 @@ def _departure_notes(view: ResultsView, table: ComparisonTable) -> list[str]:
 
 
 def _legend(table: ComparisonTable) -> Html:
-    terms = [(column.title, column.meaning) for column in table.columns]
-    terms += (COSTS | table.row_legend).items()
-    if any(row.status in CLAIMED for row in table.rows):
+    terms = [(column.title, column.meaning) for column in (*table.columns, *COSTS)]
+    terms += row_legend(table.displayed_rows).items()
+    if any(row.claim in CLAIMED for row in table.rows):
         claim = (
             "a smaller ε is stronger; no guarantee covers an observer who kept a "
             "model from before the request"

@@ -51,7 +51,8 @@ def privacy_utility_chart(
     shown = panels_with_epsilon(panels)
     if not shown:
         return None
-    what = "Accuracy" if shown[0].metric == "test-accuracy" else "Test error"
+    words = {"test-accuracy": "Accuracy", "test-mse": "Test error"}
+    what = words.get(shown[0].metric, shown[0].metric.replace("test-", "Test "))
     return chart_with_menu(
         "Setting",
         [_panel_variant(panel, styles) for panel in shown],

@@ -15,7 +15,7 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.reporting.html.sweeps.explorer import metric_sort_key
 from dfl_unlearn.reporting.html.sweeps.markers_and_menus import format_table_number
-from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Row
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SeedStatistics,
@@ -37,17 +37,7 @@ def methods_table(table: BenchmarkTable) -> Html:
     """Return the table of methods and metrics; later settings start collapsed."""
     if not table.blocks:
         return Html()
-    # A reason is too long for a cell, and often the same in every setting.
-    empty = [row for block in table.blocks for row in block.rows if not row.runs]
-    reasons = dict.fromkeys(_truncate_message(f"{r.method}, {r.reason}") for r in empty)
-    table = replace(
-        table,
-        blocks=tuple(
-            replace(block, rows=tuple(map(_with_short_reason, block.rows)))
-            for block in table.blocks
-        ),
-        notes=(*table.notes, *list(reasons)[:OPEN]),
-    )
+    table = replace(table, notes=tuple(map(_truncate_message, table.notes)))
     ends = list(accumulate(len(block.rows) for block in table.blocks))
     first, most = (max(1, bisect(ends, rows)) for rows in (_OPEN_ROWS, _MOST_ROWS))
     parts = [Html(replace(table, blocks=table.blocks[:first])._repr_html_())]
@@ -58,10 +48,6 @@ def methods_table(table: BenchmarkTable) -> Html:
     if left := len(table.blocks[most:]):
         parts.append(h.tag("p", f"Omitted: {left:,} settings. All are in table.csv."))
     return h.tag("div", *parts, class_="methods-table")
-
-
-def _with_short_reason(row: Row) -> Row:
-    return replace(row, reason=row.reason.partition(":")[0])
 
 
 def summary_table(sweep: SweepLines, *, room: int) -> Html:

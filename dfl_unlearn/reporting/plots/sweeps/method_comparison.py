@@ -32,7 +32,8 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrapped_row_labels,
 )
 from dfl_unlearn.reporting.plots.recovery import draw_recovery
-from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Block, Row
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Block
+from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     format_seeds,
     suits_log_axis,
@@ -44,7 +45,6 @@ from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
     table_styles,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
-from dfl_unlearn.reporting.results.protocol_comparison import Column
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 # By how much each says about a method; a figure shows as many as fit.

@@ -35,7 +35,9 @@ class RetrainingGaps:
     def unit(self) -> str:
         """The unit of the gaps, or ""."""
         if self.compared:
-            return f"{'points' if self.percent else 'error'} above retrained"
+            score = self.metric.partition("-")[2]
+            word = {"accuracy": "points", "mse": "error"}.get(score, score)
+            return f"{word} above retrained"
         return "percent" if self.percent else ""
 
 

@@ -11,8 +11,6 @@ from functools import cached_property
 from itertools import compress, pairwise
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, World
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
@@ -27,14 +25,15 @@ from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_value_text as axis_value_text,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
+from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS, NO_CLAIM
 from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 
 if TYPE_CHECKING:
     import pandas as pd
 
-UTILITY = ("test-accuracy", "test-mse", "test-loss")
-"""Utility metrics for classification and regression."""
+UTILITY = ("test-accuracy", "test-mse", "test-metric", "test-loss")
+"""The test scores, one for each value of ``TrainedRun.score``."""
 BASELINES = ("dp-gossip",)
 """Protocols that train with differential privacy instead of unlearning."""
 MOST_PANELS = 24
@@ -357,14 +356,8 @@ class SweepLines:
         for (case, protocol, request), value in away.items():
             group = (self.points_by_case[case], protocol, request)
             groups.setdefault(group, []).append(float(value))
-        return {
-            group: (
-                float(np.mean(values)),
-                float(np.std(values, ddof=1)) if len(values) > 1 else None,
-                len(values),
-            )
-            for group, values in groups.items()
-        }
+        cells = {group: Cell.of("gap", values) for group, values in groups.items()}
+        return {g: (c.mean, _finite_or_none(c.std), c.count) for g, c in cells.items()}
 
     def format_point(self, place: Place) -> str:
         """Format a point as ``axis = value`` pairs."""

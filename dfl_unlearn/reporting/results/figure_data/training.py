@@ -56,7 +56,7 @@ def score_curves_on_test_set(view: ResultsView) -> ScoreCurves:
     rounds, values = history.rounds, history.accuracy
     return ScoreCurves(
         name=view.run.rising_score,
-        fraction=view.run.data.num_classes != 0,
+        fraction=view.run.score == "accuracy",
         mean=Series("mean over peers", rounds, values.mean(axis=1)),
         worst=Series("worst peer", rounds, values.min(axis=1)),
         best=Series("best peer", rounds, values.max(axis=1)),
@@ -140,7 +140,7 @@ def _require_history(run: TrainedRun, figure: str) -> History:
 def _final_scores(view: ResultsView, history: History) -> tuple[PeerRange, ...]:
     """Return the scores before, after each protocol, and retrained per request."""
     metric = f"test-{view.run.score}"
-    sign = 1.0 if view.run.score == "accuracy" else -1.0
+    sign = -1.0 if view.run.score in ("mse", "loss") else 1.0
     before = value_range_over_peers("before", "", history.accuracy[-1])
     ranges = [before] if view.run.history_is_current else []
     retrained: dict[str, PeerRange] = {}

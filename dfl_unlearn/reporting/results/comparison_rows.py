@@ -1,0 +1,312 @@
+"""The columns, rows and text table that ``compare`` and ``benchmark`` share.
+
+A comparison is a benchmark with one seed and one setting: each cell has one value.
+"""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.stats import format_bytes, format_count, round_up
+from dfl_unlearn.evaluation.metrics import metrics as registry
+from dfl_unlearn.evaluation.tables.metric_table import World
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
+from dfl_unlearn.reporting.results.seed_summaries import LARGEST, Cell
+from dfl_unlearn.reporting.results.text_table_formats import TextTable
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.cost import Cost
+
+TRIGGER = "attack-success"
+CLASS = "test-accuracy-gone"
+RECOVERY = "rounds-to-recover"
+AGAINST_RETRAINING = ("mia-loss-auc", "gap", RECOVERY)
+"""The standard metrics that need a retrained reference."""
+REFERENCES: Mapping[World, str] = {"before": "before", "reference": "retrained"}
+"""Names of the rows that are no protocol's."""
+_ABBREVIATIONS = {"rr-du": "randomized-restart decentralized unlearning (RR-DU)"}
+_COUNTS = ("gradients", "bytes", "peers")
+
+
+@dataclass(frozen=True)
+class Column:
+    """A column: its metric's registered name, title, legend entry and unit."""
+
+    metric: str
+    title: str
+    meaning: str
+    unit: str = "fraction"
+
+    @classmethod
+    def of(cls, metric: str, unit: str) -> "Column":
+        """Return the column of any metric, which need not be registered any more."""
+        meaning = registry.help(metric).rstrip(".") if metric in registry else ""
+        # An AUC is a fraction, but is not conventionally shown in percent.
+        unit = "" if metric.endswith(("-auc", "lira")) else unit
+        return COLUMNS.get(metric) or cls(metric, metric, meaning, unit)
+
+    def format_number(self, value: float, *, rounded: bool = False) -> str:
+        """Format a finite value; a fraction is a percentage, without the sign."""
+        if self.unit == "fraction":
+            return f"{100 * value:.1f}"
+        if self.unit == "rounds":
+            return f"{value:.1f}"
+        if self.unit == "seconds":
+            return f"{value:,.{1 if value >= 1 else 2}f} s"
+        if self.unit == "bytes" or (self.unit in _COUNTS and rounded):
+            short = float(f"{value:.3g}")  # so that 999.7 k becomes 1 M
+            return (format_bytes if self.unit == "bytes" else format_count)(short)
+        if self.unit in _COUNTS:
+            return f"{value:,.0f}"
+        if self.metric in LARGEST:
+            return f"{round_up(value):g}"
+        return f"{value:.3f}" if self.metric.endswith("-auc") else f"{value:.3g}"
+
+    def format_value(self, value: float | None) -> str:
+        """Format a value for use outside the text table, with its percent sign."""
+        if value is None or math.isnan(value):
+            return "-"
+        return self.format_number(value) + " %" * (self.unit == "fraction")
+
+
+_SETS = {
+    "forget": "the samples to be forgotten (the forget set)",
+    "test": "the held-out test set",
+    "retain": "the remaining training samples (the retain set)",
+}
+_SCORES = {
+    "accuracy": ("accuracy", "accuracy", "fraction"),
+    "mse": ("MSE", "mean squared error", ""),
+    "loss": ("loss", "mean loss (lower is better)", ""),
+    "metric": ("metric", "the model's own metric (higher is better)", ""),
+}
+_METRICS = (
+    Column(
+        TRIGGER,
+        "attack success rate",
+        "fraction of triggered test images misclassified as the backdoor's target",
+    ),
+    Column(
+        CLASS,
+        "forgotten-class accuracy",
+        "accuracy on the test samples of the forgotten class",
+    ),
+    *(
+        Column(f"{part}-{score}", f"{part} {title}", f"{meaning} on {samples}", unit)
+        for score, (title, meaning, unit) in _SCORES.items()
+        for part, samples in _SETS.items()
+    ),
+    Column(
+        "mia-loss-auc",
+        "MIA AUC",
+        "membership inference by the loss; the ideal is the retrained model's value",
+        "",
+    ),
+    Column(
+        "gap",
+        "gap to retraining",
+        "mean distance in the three accuracies and an entropy attack",
+    ),
+    Column(
+        RECOVERY,
+        "rounds to recover",
+        "recovery rounds until test accuracy reaches that of retraining",
+        "rounds",
+    ),
+)
+_COST_FIELDS = {
+    "gradient_evaluations": (
+        "gradients",
+        "per-sample gradient evaluations of all peers",
+    ),
+    "payload_bytes": ("bytes", "total size of all messages"),
+    "computing_peers": (
+        "peers",
+        "number of peers that compute (the unlearned peer may be one of them)",
+    ),
+    "simulated_seconds": ("time", "duration on the simulated network, not wall time"),
+}
+COSTS = tuple(
+    Column(f"cost-{name.replace('_', '-')}", title, meaning, unit)
+    for (name, (title, meaning)), unit in zip(
+        _COST_FIELDS.items(), (*_COUNTS, "seconds"), strict=True
+    )
+)
+COLUMNS = {column.metric: column for column in (*_METRICS, *COSTS)}
+"""The standard columns in display order; others come before the costs."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """One method in one setting.
+
+    Attributes:
+        method: ``before``, ``retrained``, or a protocol.
+        world: ``before``, ``reference``, or ``after`` for a protocol.
+        cells: The measured metrics and costs.
+        runs: Number of results: seeds times requests.
+        claim: The weakest certificate status; "" where none applies.
+        epsilon: The largest guaranteed epsilon; None unless every run has one.
+        guarantee: Both as text.
+        reason: Why results are missing, or "".
+        outcome: The protocol's outcome, in a comparison of one run.
+    """
+
+    method: str
+    world: World
+    cells: Mapping[str, Cell]
+    runs: int
+    claim: str = ""
+    epsilon: float | None = None
+    guarantee: str = ""
+    reason: str = ""
+    outcome: Outcome | None = None
+
+    @cached_property
+    def scores(self) -> dict[str, float]:
+        """The mean of each cell."""
+        return {metric: cell.mean for metric, cell in self.cells.items()}
+
+    @property
+    def cost(self) -> Cost | None:
+        """The cost of ``outcome``, if there is one."""
+        return None if self.outcome is None else self.outcome.cost
+
+    def text(self, column: Column) -> str:
+        """Format a cell; fractions are percentages, without the sign."""
+        cell = self.cells.get(column.metric)
+        if cell is None:
+            return ""
+        if not math.isfinite(cell.mean):
+            words = "not reached" if column.metric == RECOVERY else "-"
+            return words if math.isnan(cell.mean) else str(cell.mean)
+        text = column.format_number(cell.mean, rounded=cell.std > 0)
+        if cell.std > 0 or (cell.std == 0 and column not in COSTS):
+            spread = column.format_number(cell.std, rounded=True)
+            text = f"{text.removesuffix(' s')} ± {spread}"
+        return text + f" ({cell.count}/{cell.total})" * (cell.count < cell.total)
+
+
+def cost_scores(cost: Cost) -> dict[str, float]:
+    """Return the values of the cost columns; NaN for one that was not stored."""
+    values = (getattr(cost, name) for name in _COST_FIELDS)
+    return {
+        column.metric: math.nan if value is None else value
+        for column, value in zip(COSTS, values, strict=True)
+    }
+
+
+def format_guarantee(claim: str, epsilon: float | None, states: Iterable[str]) -> str:
+    """Format a certificate's status, its epsilon, and outcomes that are incomplete."""
+    words = [CLAIM_WORDS[claim], *([f"ε = {round_up(epsilon):g}"] if epsilon else [])]
+    if claim != "pending":
+        words += sorted(state.replace("_", " ") for state in {*states} - {"complete"})
+    return ", ".join(words)
+
+
+def shared_scores(
+    measured: Iterable[Mapping[str, float]],
+) -> tuple[dict[str, float], set[str]]:
+    """Merge the scores that each protocol's evaluation gave the same reference model.
+
+    A metric may depend on the protocol: U-LiRA's shadow models unlearn with it. Such a
+    metric has no single value for the original or the retrained model.
+
+    Returns:
+        The scores on which all protocols agree, and the names of the others.
+    """
+    values: dict[str, list[float]] = {}
+    for scores in measured:
+        for metric, value in scores.items():
+            values.setdefault(metric, []).append(value)
+    shared = {
+        metric: min(each)
+        for metric, each in values.items()
+        if all(map(math.isnan, each))
+        or all(math.isclose(v, min(each), rel_tol=1e-6, abs_tol=1e-9) for v in each)
+    }
+    return shared, values.keys() - shared.keys()
+
+
+def protocol_dependence_note(
+    metric: str, scores: Mapping[str, Mapping[World, Mapping[str, float]]]
+) -> str:
+    """Give a metric's values for the reference models; ``scores`` are by protocol."""
+    each = []
+    for method, worlds in sorted(scores.items()):
+        values = [
+            f"{name} {worlds[world][metric]:.3g}"
+            for world, name in REFERENCES.items()
+            if metric in worlds[world]
+        ]
+        each += [f"With {method}: {', '.join(values)}"] if values else []
+    return (
+        f"{metric} depends on the protocol, so the original and the retrained model "
+        f"have no common value. {'. '.join(each)}."
+    )
+
+
+def row_legend(rows: Iterable[Row]) -> dict[str, str]:
+    """Return legend entries for abbreviations and the row that is the reference."""
+    names = [row.method.partition(" ")[0] for row in rows if row.runs]
+    terms = {name: text for name, text in _ABBREVIATIONS.items() if name in names}
+    for name in ("retrained", "retrain", "fast-retrain"):
+        if name in names:
+            meaning = "the reference to match, trained from scratch on the retain set"
+            return terms | {name: meaning}
+    return terms
+
+
+def text_table(
+    sections: Sequence[tuple[str, Sequence[Row]]],
+    named: Iterable[Column],
+    notes: Sequence[str],
+    *,
+    over: str = "",
+    metrics: Iterable[str] | None = None,
+) -> TextTable:
+    """Return the table that is printed and exported.
+
+    Args:
+        sections: The title and the rows of each setting.
+        named: Columns to show, where measured, in addition to the standard ones.
+        notes: Caveats.
+        over: What the runs of a row are, e.g. ``3 seeds``; "" for a single run.
+        metrics: The columns to keep, by metric name; None keeps all.
+    """
+    rows = [row for _, section in sections for row in section]
+    added = (column for column in named if column.metric not in COLUMNS)
+    measured = {
+        column.metric: column
+        for column in (*_METRICS, *added, *COSTS)
+        if any(column.metric in row.cells for row in rows)
+    }
+    chosen = list(measured if metrics is None else metrics)
+    chosen = [metrics] if isinstance(metrics, str) else chosen
+    for name in chosen:
+        validate.one_of(tuple(measured), metrics=name)
+    columns = [measured[name] for name in chosen]
+
+    def cells(row: Row) -> list[str]:
+        name = row.method if row.world == "after" else f"({row.method})"
+        if not row.runs:  # a note gives the details
+            return [name, row.reason.partition(":")[0]]
+        return [name, *map(row.text, columns), row.guarantee]
+
+    caption = "Metrics are means over the peers."
+    legend = {column.title: column.meaning for column in columns if column.meaning}
+    if over:
+        caption = f"Mean ± standard deviation over {over}. {caption}"
+        legend["guarantee"] = "the weakest certificate and the largest ε of all runs"
+    if any("/" in row.text(column) for row in rows for column in columns):
+        caption += " (k/n): only k of n runs have a value."
+    titles = (c.title + " (%)" * (c.unit == "fraction") for c in columns)
+    return TextTable(
+        head=["", *titles, "guarantee"],
+        sections=[(title, list(map(cells, section))) for title, section in sections],
+        caption=caption,
+        legend=legend | row_legend(rows),
+        notes=notes,
+        split_at=1 + sum(column not in COSTS for column in columns),
+    )

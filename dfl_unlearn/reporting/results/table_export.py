@@ -1,0 +1,69 @@
+"""The output formats of the results of ``compare`` and ``benchmark``."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.files.atomic_write import write_file
+from dfl_unlearn.errors import ProtocolCrashError
+from dfl_unlearn.reporting.results.text_table_formats import TextTable
+
+
+class ExportableTable(ABC):
+    """A table of protocols that prints itself, and exports LaTeX and Markdown."""
+
+    @abstractmethod
+    def _text_table(self, metrics: Iterable[str] | None = None) -> TextTable:
+        """Return the table, with all columns or those of ``metrics``."""
+
+    @abstractmethod
+    def _crashed(self) -> Sequence[str]:
+        """Return the names of the protocols that crashed."""
+
+    def to_latex(
+        self,
+        path: str | Path | None = None,
+        *,
+        metrics: Iterable[str] | None = None,
+        document: bool = False,
+    ) -> str:
+        r"""Return the table as a ``tabular``, which needs ``\usepackage{booktabs}``.
+
+        Args:
+            path: A file to write it to as well, or None.
+            metrics: The columns to keep, by metric name; None keeps all.
+            document: Whether to return a whole document that ``pdflatex`` compiles.
+
+        Returns:
+            The source, in ASCII, with the notes as comments.
+
+        Raises:
+            ProtocolCrashError: If a protocol crashed.
+        """
+        return self._export(self._text_table(metrics).to_latex(document=document), path)
+
+    def to_markdown(
+        self, path: str | Path | None = None, *, metrics: Iterable[str] | None = None
+    ) -> str:
+        """Return one Markdown table per setting; see ``to_latex``."""
+        return self._export(self._text_table(metrics).to_markdown(), path)
+
+    def __repr__(self) -> str:
+        """Return the table, its legend and the notes."""
+        return self._text_table().to_text()
+
+    def _repr_html_(self) -> h.Html:
+        """Return the table and the notes as HTML, for notebooks and reports."""
+        return self._text_table().to_html()
+
+    def _export(self, text: str, path: str | Path | None) -> str:
+        if crashed := dict.fromkeys(self._crashed()):
+            raise ProtocolCrashError(
+                f"protocols: must not have crashed in an exported table, got a crash "
+                f"of {', '.join(crashed)}; fix it and repeat the run, or read the "
+                "finished results with print() or to_frame()"
+            )
+        if path is not None:
+            write_file(Path(path), text.encode())
+        return text
