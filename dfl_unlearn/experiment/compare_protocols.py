@@ -63,6 +63,7 @@ _COSTS = {
     "simulated-seconds": "simulated_seconds",
     "computing-peers": "computing_peers",
 }
+_LOSSES = ("forget-loss", "test-loss", "retain-loss")
 _MOST_ATTACKED = 32  # peers; printing a larger network must not take minutes
 _PREPARATION = ("gradients", "bytes", "simulated-seconds")
 
@@ -187,7 +188,7 @@ class ProtocolComparison(ExportableTable, ResultsView):
                 "The gap to retraining is left out, since it fits an attack for each "
                 f"of {self.topology.n:,} peers; pass metrics='gap' to measure it."
             )
-        table = comparison_tables(self, also=also)[0]
+        table = comparison_tables(self, also=(*_LOSSES, *also))[0]
         table = replace(table, notes=(*table.notes, *notes))
         missing = [
             Row(method=r.protocol, world="after", cells={}, runs=0, reason=_reason(r))

@@ -26,6 +26,7 @@ from dfl_unlearn import (
     metrics,
     simulate,
 )
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     ProtocolCrashError,
@@ -155,7 +156,10 @@ def test_protocols_are_names_tables_classes_or_instances(table_of):
         ("fed-eraser", {"request": ForgetRequest.class_(1)}),
         ("pdudt", {"config": replace(CONFIG, trainer=GradientTracking())}),
         ("certified-removal", {"model": "mlp"}),
-        ("fed-recovery", {"config": replace(CONFIG, record="none")}),
+        (
+            "fed-recovery",
+            {"config": replace(CONFIG, record=RecordPlan(parts=frozenset()))},
+        ),
         (Declines(), {}),
         (Declines(own_class=True), {}),
     ],

@@ -32,10 +32,14 @@ def closeness(outputs, targets):
 def task(score):
     inputs = torch.randn(160, 4, generator=torch.Generator().manual_seed(0))
     targets = inputs[:, :3].softmax(1) if score == "accuracy" else 2 * inputs[:, :3]
+    if score == "loss":  # a class for each pixel
+        inputs = inputs.view(-1, 1, 2, 2)
+        targets = (inputs[:, 0] + 1).clamp(0, 2).long()
     *parts, test = zip(inputs.split(40), targets.split(40), strict=True)
-    loss = nn.CrossEntropyLoss() if score == "accuracy" else nn.SmoothL1Loss()
+    loss = nn.SmoothL1Loss() if score == "metric" else nn.CrossEntropyLoss()
     metric = closeness if score == "metric" else None
-    model = FlatModel.from_module(nn.Linear(4, 3), loss, metric=metric, start="fresh")
+    module = nn.Conv2d(1, 3, 1) if score == "loss" else nn.Linear(4, 3)
+    model = FlatModel.from_module(module, loss, metric=metric, start="fresh")
     return PeerData.from_tensors(parts, test=test), model
 
 
@@ -63,7 +67,7 @@ def test_the_worst_peer_has_the_worst_score(result):
     rows = table.filter(metric=metric, world="after").rows
     worst = max if result.run.score == "loss" else min
     (line,) = (line for line in table.summary() if line.metric == metric)
-    assert line.worst == worst(row["value"] for row in rows)
+    assert line.worst == worst(row["value"] for row in rows if row["peer"] >= 0)
 
 
 def test_a_benchmark_shows_the_score_and_its_worst_seed(result):
@@ -79,7 +83,7 @@ def test_a_benchmark_shows_the_score_and_its_worst_seed(result):
     )
     title = f"| test {score}{' (%)' * (score == 'accuracy')} |"
     assert title in table.to_markdown()
-    assert title in result.to_markdown()
+    assert table.to_markdown().splitlines()[2] == result.to_markdown().splitlines()[2]
     chosen = f"metric == 'test-{score}' and world == 'after' and protocol == 'retrain'"
     seeds = table.view.frame.query(f"{chosen} and peer == -1")["value"]
     (line,) = table.view.summary().query(chosen).to_dict("records")

@@ -102,13 +102,13 @@ class TextTable:
         def part_lines(part: range, rows: Sequence[Sequence[str]]) -> Iterator[str]:
             height = max(len(titles[k]) for k in part)
             head = zip(*(([""] * height + t)[-height:] for t in titles), strict=True)
-            fits = widths[0] + sum(widths[k] + 2 for k in part) + 2 <= WIDTH
+            tight = 2 + widths[0] + sum(widths[k] + 1 for k in part)
+            gap = " " if tight <= WIDTH < tight + len(part) else "  "
             for row in (*head, *rows):
                 cells = list(row[1:]) * (part.start == 1)
                 if len(row) == size:
                     cells = [row[k].rjust(widths[k] * (k < size - 1)) for k in part]
                 if "".join(cells).strip() or part.start == 1:
-                    gap = "  " if fits else " "
                     yield "  " + gap.join([row[0].ljust(widths[0]), *cells])
             yield ""
 
