@@ -61,8 +61,8 @@ def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
     assert "Forgetting class 3" in page
     assert page.count("<h1>") == page.count("<h1>Exact unlearning of a backdoor") == 1
     lines = lines[:exact]
-    rows = [line.split() for line in lines if line.count(" % ") >= 3 and line[0] == " "]
-    trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 5))
+    rows = [line.split() for line in lines if re.match(r"  \S+( +\d+\.\d){4}", line)]
+    trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 3))
     assert trigger["(before)"] > 70 > trigger["fine-tune"] > 40
     assert max(trigger[name] for name in ("newton-fisher", "rr-du", "retrain")) < 0.5
     assert abs(test["newton-fisher"] - test["retrain"]) < 1
