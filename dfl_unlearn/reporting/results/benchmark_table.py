@@ -40,7 +40,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     UNCONVERGED,
     unproven_assumption_notes,
 )
-from dfl_unlearn.reporting.results.seed_summaries import Cell
+from dfl_unlearn.reporting.results.seed_summaries import Cell, aggregate_seeds
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 from dfl_unlearn.reporting.results.sweep_table_export import frame_to_csv
@@ -253,7 +253,7 @@ def _scores(trial: Trial, world: World) -> dict[str, float]:
         # An attack's value means nothing without that of the retrained model.
         if not metric.startswith(ATTACKS) or metric in trial.scores.get("reference", ())
     }
-    if world != "after":
+    if world != "after" or "cost" not in trial.record:
         return scores
     with reraise_as_corruption(trial.case.folder):
         costs = cost_scores(Cost(**trial.record["cost"]))
@@ -265,7 +265,7 @@ def _cells(runs: Iterable[Mapping[str, float]]) -> dict[str, Cell]:
     for scores in runs:
         for metric, value in scores.items():
             values.setdefault(metric, []).append(value)
-    return {metric: Cell.of(metric, each) for metric, each in values.items()}
+    return dict(zip(values, aggregate_seeds(values.items()), strict=True))
 
 
 def _method_row(method: str, trials: Sequence[Trial]) -> Row:

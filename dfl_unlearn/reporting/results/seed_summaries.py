@@ -4,7 +4,7 @@ Operations on the peers' rows are vectorized: 200 cases of 64 peers give a milli
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -49,19 +49,26 @@ class Cell:
     count: int
     total: int
 
-    @classmethod
-    def of(cls, metric: str, values: Iterable[float]) -> "Cell":
-        """Aggregate one metric over seeds; every table and figure does so here."""
-        values = list(values)
-        finite = [value for value in values if math.isfinite(value)]
-        mean = std = math.nan
-        if metric in LARGEST:
-            mean = float(np.max(values))
-        elif len(set(finite)) == 1:  # rounding must not give equal values a spread
-            mean, std = float(finite[0]), 0.0 if finite[1:] else math.nan
-        elif finite:
-            mean, std = float(np.mean(finite)), float(np.std(finite, ddof=1))
-        return cls(mean=mean, std=std, count=len(finite), total=len(values))
+
+def aggregate_seeds(samples: Iterable[tuple[str, Sequence[float]]]) -> list[Cell]:
+    """Return a cell for each metric and its values; all tables and figures use this."""
+    import pandas as pd
+
+    samples = list(samples)
+    values = pd.Series([x for _, each in samples for x in each], dtype="float64")
+    numbers = np.repeat(np.arange(len(samples)), [len(each) for _, each in samples])
+    groups = values.where(np.isfinite(values)).groupby(numbers)
+    return [
+        Cell(
+            mean=float(np.max(each)) if metric in LARGEST else mean,
+            std=math.nan if metric in LARGEST else std,
+            count=count,
+            total=len(each),
+        )
+        for (metric, each), mean, std, count in zip(
+            samples, groups.mean(), groups.std(), groups.count(), strict=True
+        )
+    ]
 
 
 def summarize_over_seeds(
@@ -98,7 +105,9 @@ def summarize_over_seeds(
     seeds: list[list[float]] = [[] for _ in range(len(lines))]
     for group, value in zip(groups.ngroup(), network["value"], strict=True):
         seeds[group].append(value)
-    cells = list(map(Cell.of, lines.index.get_level_values("metric"), seeds))
+    cells = aggregate_seeds(
+        zip(lines.index.get_level_values("metric"), seeds, strict=True)
+    )
     lines["mean"] = np.array([cell.mean for cell in cells], dtype=float)
     lines["spread"] = np.array([cell.std for cell in cells], dtype=float)
     lines["count"] = np.array([cell.count for cell in cells], dtype=np.int64)

@@ -25,7 +25,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_value_text as axis_value_text,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
-from dfl_unlearn.reporting.results.seed_summaries import Cell
+from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS, NO_CLAIM
 from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 
@@ -356,8 +356,11 @@ class SweepLines:
         for (case, protocol, request), value in away.items():
             group = (self.points_by_case[case], protocol, request)
             groups.setdefault(group, []).append(float(value))
-        cells = {group: Cell.of("gap", values) for group, values in groups.items()}
-        return {g: (c.mean, _finite_or_none(c.std), c.count) for g, c in cells.items()}
+        cells = aggregate_seeds(("gap", values) for values in groups.values())
+        return {
+            group: (cell.mean, _finite_or_none(cell.std), cell.count)
+            for group, cell in zip(groups, cells, strict=True)
+        }
 
     def format_point(self, place: Place) -> str:
         """Format a point as ``axis = value`` pairs."""
