@@ -246,7 +246,7 @@ def test_rows_of_peers_have_the_names_of_a_network_that_has_some():
 
 def test_default_measures_everything_that_applies():
     table = evaluate(random_outcome())
-    mse = {f"{rows}-{kind}" for rows in SETS for kind in ("mse", "loss")}
+    mse = {f"{rows}-{kind}" for rows in SETS for kind in ("mse", "loss", "metric")}
     elsewhere = {"attack-success", "test-accuracy-gone", "own-test-accuracy"}
     cheap = {n for n in metrics.names() if info_of(metrics.get(n)).default}
     assert names_in(table) == cheap - mse - elsewhere
