@@ -221,10 +221,7 @@ def _rows(trials: Sequence[Trial]) -> tuple[Row, ...]:
         methods.setdefault(trial.method, []).append(trial)
     tried = [_method_row(method, own) for method, own in methods.items()]
     before, again = (_reference_row(trials, world)[0] for world in REFERENCES)
-    repeated = any(
-        row.method == "retrain" and again.cells.items() <= row.cells.items()
-        for row in tried
-    )
+    repeated = any(row.method == "retrain" and row.repeats(again) for row in tried)
     references = [before] if repeated else [before, again]
     return (*(row for row in references if row.cells), *tried)
 

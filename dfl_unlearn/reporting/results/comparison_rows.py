@@ -173,6 +173,10 @@ class Row:
         """The cost of ``outcome``, if there is one."""
         return None if self.outcome is None else self.outcome.cost
 
+    def repeats(self, other: "Row") -> bool:
+        """Return whether this row has all cells of another; NaN equals NaN."""
+        return all(repr(self.cells.get(m)) == repr(c) for m, c in other.cells.items())
+
     def text(self, column: Column) -> str:
         """Format a cell; fractions are percentages, without the sign."""
         cell = self.cells.get(column.metric)

@@ -8,8 +8,6 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-import numpy as np
-
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.request_description import describe_request
@@ -199,8 +197,7 @@ def _duplicates_reference(row: Row, reference: Row) -> bool:
         outcome.reference and outcome.state.params.equal(outcome.reference.state.params)
     ):
         return False  # another solver may reach the same scores with another model
-    scores = [row.scores.get(metric, math.nan) for metric in reference.scores]
-    return np.array_equal(scores, list(reference.scores.values()), equal_nan=True)
+    return row.repeats(reference)
 
 
 def _build_table(

@@ -122,6 +122,8 @@ class TextTable:
             for term, meaning in self.legend.items():
                 first = f"  {term:<{width}}  "
                 lines += wrap_lines(meaning, first=first, later=" " * len(first))
+        else:
+            del lines[-1:]
         for note in self.notes:
             lines += wrap_lines(f"Note: {note}", first="  ", later="    ")
         return "\n".join(strip_control_chars(line).rstrip() for line in lines).rstrip()
