@@ -21,6 +21,7 @@ from dfl_unlearn import (
     ExecutionConfig,
     LocalSteps,
     PeerData,
+    RngTree,
     SimulationConfig,
     simulate,
 )
@@ -44,10 +45,11 @@ def plain(module: nn.Module, data: PeerData) -> float:
     """Train with one module and optimizer per peer; return the mean test accuracy."""
     peers = [copy.deepcopy(module).train() for _ in range(PEERS)]
     rules = [torch.optim.SGD(x.parameters(), RATE, momentum=MOMENTUM) for x in peers]
+    order = RngTree(0).torch("batch")
     for _ in range(ROUNDS):
         for i, (peer, rule) in enumerate(zip(peers, rules, strict=True)):
             own = data.local(i)
-            for rows in torch.randperm(len(own)).split(BATCH):
+            for rows in torch.randperm(len(own), generator=order).split(BATCH):
                 rule.zero_grad()
                 logits = peer(own.inputs[rows] / 255)
                 nn.functional.cross_entropy(logits, own.labels[rows]).backward()
@@ -76,7 +78,6 @@ def seconds(train: Callable[[nn.Module, PeerData], float], data: PeerData) -> fl
 def main() -> None:
     """Print the times and their ratio."""
     torch.set_num_threads(1)
-    torch.manual_seed(0)
     sizes = {"rows": PEERS * IMAGES, "test_rows": 128}
     data = PeerData.load("cifar10", peers=PEERS, dataset_options=sizes)
     ratios = [seconds(ours, data) / seconds(plain, data) for _ in range(REPETITIONS)]

@@ -54,7 +54,7 @@ def data_of(form=pair, **options):
 class OnlyIds(nn.Module):
     def __init__(self):
         super().__init__()
-        with torch.random.fork_rng():
+        with torch.random.fork_rng(devices=[]):
             torch.manual_seed(0)
             self.words, self.out = nn.Embedding(40, 4), nn.Linear(4, 2)
 

@@ -248,10 +248,9 @@ class TrainedRun:
         config = closed_form_if_ridge_head(config, model)
         if isinstance(states, str | Path):
             states = torch.from_numpy(read_arrays(states, names=("params",))["params"])
-        elif isinstance(states, list | tuple) and states:
-            for own in states:
-                validate.of_type(Mapping, why="a peer's state_dict()", states=own)
-            states = torch.stack([model.from_state_dict(own).cpu() for own in states])
+        listed = isinstance(states, list | tuple) and states
+        if listed and all(isinstance(own, Mapping) for own in listed):
+            states = torch.stack([model.from_state_dict(own).cpu() for own in listed])
         why = "a list with one state dict per peer, or the path of a file"
         validate.of_type(Tensor, why=f"or {why}", states=states)
         assert isinstance(states, Tensor)

@@ -15,12 +15,34 @@ from evaluation.outcomes import (
 )
 from private_runs import private_outcome
 
+from dfl_unlearn import (
+    FlatModel,
+    ForgetRequest,
+    PeerData,
+    SimulationConfig,
+    simulate,
+    unlearn,
+)
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 
 every_metric = pytest.mark.parametrize("name", metrics.names())
+
+
+def outcome_with_a_metric():
+    inputs = torch.linspace(-1, 1, 24).view(4, 3, 2)
+    parts = [(x, x.sum(1)) for x in inputs]
+    data = PeerData.from_tensors(parts[:3], test=parts[3])
+    model = FlatModel.from_module(
+        torch.nn.Linear(2, 1),
+        "squared-error",
+        metric=lambda z, y: -(z - y).abs(),
+        start="fresh",
+    )
+    run = simulate("ring", data, model, SimulationConfig(rounds=2))
+    return unlearn(run, ForgetRequest.whole_peer(1), "fine-tune", reference=True)
 
 
 def views(name):
@@ -34,6 +56,7 @@ def views(name):
         hidden_outcome,
         own_outcome,
         trained_outcome,
+        outcome_with_a_metric,
     )
     if name in ("pairwise-epsilon", "farthest-epsilon"):  # infinite without noise
         kinds = (private_outcome,)

@@ -59,6 +59,11 @@ def test_images_are_scaled_and_features_are_refused():
     run = simulate("complete", data, "logistic", rounds=1)
     expected = run.module(0)(images / 255)
     assert torch.allclose(run.module(0, preprocess=True)(images), expected)
-    run = simulate("complete", data.with_features("random", width=8), "head", rounds=1)
+    run = simulate(
+        "complete",
+        data.with_features("random", width=8, centre=False),
+        "head",
+        rounds=1,
+    )
     with pytest.raises(UnsupportedRequestError, match="with_features"):
         run.module(0, preprocess=True)

@@ -124,7 +124,7 @@ def test_state_dicts_become_a_run():
     states = [run.module(i).state_dict() for i in range(4)]
     imported = TrainedRun.from_states("ring", data(), network(), states)
     assert torch.allclose(imported.state.params, run.state.params, atol=1e-9, rtol=0)
-    with pytest.raises(InvalidTypeError, match=r"states: must be a Mapping"):
+    with pytest.raises(InvalidTypeError, match=r"one state dict per peer"):
         TrainedRun.from_states("ring", data(), network(), [network()] * 4)
 
 

@@ -149,7 +149,7 @@ def test_workers_give_the_same_digest():
 
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["no-such-compiler", "false"])
-def test_without_a_compiler_there_is_no_word_and_the_kernel_stays(
+def test_without_a_compiler_there_is_one_warning_and_the_kernel_stays(
     command, tmp_path, monkeypatch, no_memory_of_compilers, capfd, caplog
 ):
     named = simulate("ring", DATA, "mlp", replace(LARGE, kernel="stacked"))
@@ -158,7 +158,8 @@ def test_without_a_compiler_there_is_no_word_and_the_kernel_stays(
         simulate("ring", DATA, "mlp", replace(LARGE, rounds=1), folder=tmp_path / "run")
     no_memory_of_compilers()
     assert resume(tmp_path / "run", rounds=2).digest == named.digest
-    assert (*capfd.readouterr(), caplog.text) == ("", "", "")
+    assert tuple(capfd.readouterr()) == ("", "")
+    assert ["C kernels cannot be used" in x for x in caplog.messages] == [True]
 
 
 @needs_a_compiler
