@@ -17,6 +17,8 @@ from dfl_unlearn.rng import RngTree
 # One float64 per peer: an array, or a tensor on a GPU so that steps do not block.
 Figures = Any
 
+_IN_CACHE = 2**16  # entries of a large model that are updated at a time
+
 
 @dataclass(frozen=True, kw_only=True)
 class StepRule:
@@ -229,13 +231,25 @@ class SgdCoefficients(NamedTuple):
         if self.scale is not None:
             gradient.mul_(self.scale)
         norms: Tensor = torch.linalg.vector_norm(gradient, dim=-1)
+        one_core = params.device.type == "cpu" and torch.get_num_threads() == 1
+        if not one_core or params.ndim > 1 or len(params) <= _IN_CACHE:
+            self._descend(params, gradient, velocity)
+            return norms
+        for first in range(0, len(params), _IN_CACHE):  # this changes no bit
+            part = slice(first, first + _IN_CACHE)
+            moved = None if velocity is None else velocity[part]
+            self._descend(params[part], gradient[part], moved)
+        return norms
+
+    def _descend(
+        self, params: Tensor, gradient: Tensor, velocity: Tensor | None
+    ) -> None:
         if velocity is None:
             if self.decay is not None:
                 params.mul_(self.kept)
             params.sub_(gradient.mul_(self.rate))
-            return norms
+            return
         if self.decay is not None:
             gradient.addcmul_(params, self.decay.expand_as(params))
         velocity.mul_(self.momentum).add_(gradient)
         params.sub_(gradient.copy_(velocity).mul_(self.rate))
-        return norms

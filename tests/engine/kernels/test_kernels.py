@@ -12,10 +12,11 @@ from torch import nn
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ClippedGradient
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
-from dfl_unlearn.engine.kernels.interface import StepRule
+from dfl_unlearn.engine.kernels.interface import SgdCoefficients, StepRule
 from dfl_unlearn.engine.kernels.per_peer_loop import LoopedKernel
 from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.rounds.local_training import (
@@ -376,3 +377,16 @@ def test_vmap_takes_the_loops_step_with_a_scalar_parameter(clip_norm):
     looped.step(expected, batch, np.ones(2), np.ones(2), None)
     torch.testing.assert_close(found, expected)
     assert (model.named(found)["temperature"] != 1.5).all()
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_updating_a_large_model_in_parts_changes_no_bit(momentum):
+    rule = StepRule(l2=0.01, weight_decay=0.1, momentum=momentum, clip_norm=None)
+    rows = torch.randn(3, 1, 150_001, generator=torch.Generator().manual_seed(0))
+    whole, parts = rows.clone(), rows.clone()
+    descent = SgdCoefficients.of(rule, np.array([0.3]), np.array([0.7]), rows)
+    with limited_threads(1):
+        descent.move(*whole[:2], whole[2] if momentum else None)
+        descent.for_peer(0).move(*parts[:2, 0], parts[2, 0] if momentum else None)
+    assert parts.equal(whole)
+    assert not parts[0].equal(rows[0])
