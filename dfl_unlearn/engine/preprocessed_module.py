@@ -12,6 +12,7 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import DataError, UnsupportedRequestError
+from dfl_unlearn.models.multi_input import unpacked_layout
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ def with_preprocessing(
     """Return the module for raw samples if asked to; see ``TrainedRun.module``.
 
     Raises:
-        UnsupportedRequestError: If the inputs are the features of an extractor.
+        UnsupportedRequestError: For several inputs, or the features of an extractor.
     """
     if preprocess is not None:
         validate.of_type(bool, preprocess=preprocess)
@@ -75,6 +76,11 @@ def with_preprocessing(
         )
     if not preprocess:
         return module
+    if unpacked_layout(module) is not None:
+        raise UnsupportedRequestError(
+            "preprocess: must be False for a module with several inputs, got True; "
+            "they are not preprocessed, so call the module with them as they are"
+        )
     if data.extractor is not None:
         raise UnsupportedRequestError(
             "preprocess: must be False for a model on extracted features, got True; "

@@ -67,3 +67,13 @@ def test_images_are_scaled_and_features_are_refused():
     )
     with pytest.raises(UnsupportedRequestError, match="with_features"):
         run.module(0, preprocess=True)
+
+
+def test_several_inputs_are_refused_with_a_remedy_that_works():
+    inputs = torch.randn(6, 2), torch.randn(6, 3)
+    part = inputs, torch.arange(6) % 2
+    data = PeerData.from_tensors([part, part], test=part)
+    run = simulate("complete", data, torch.nn.Bilinear(2, 3, 2), rounds=1)
+    with pytest.raises(UnsupportedRequestError, match="several inputs"):
+        run.module(0, preprocess=True)
+    assert run.module(0)(*inputs).shape == (6, 2)
