@@ -28,6 +28,7 @@ from dfl_unlearn import (
     simulate,
     trainers,
     unlearn,
+    write_report,
 )
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.engine.ray.runtime import ray_session
@@ -117,6 +118,12 @@ def test_ray_workers_give_the_same_digest():
     with ray_session(2):
         there = simulate(*inputs, execution=ExecutionConfig(engine="ray", workers=2))
     assert there.digest == simulate(*inputs).digest
+
+
+@pytest.mark.long
+def test_a_report_does_not_count_statistics_as_parameters(tmp_path):
+    write_report(simulate("ring", data(), model(), CONFIG), tmp_path / "report.html")
+    assert "with 57 parameters" in (tmp_path / "report.html").read_text("utf-8")
 
 
 def test_state_dicts_become_a_run():

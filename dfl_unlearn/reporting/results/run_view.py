@@ -284,7 +284,7 @@ class ResultsView:
             },
             "model": {
                 **plain(self.run.model.recipe or {}),
-                "parameters": self.run.model.size,
+                "parameters": self.run.model.num_parameters,
                 "loss": self.run.model.loss_name,
                 "l2": self.run.model.l2,
             },

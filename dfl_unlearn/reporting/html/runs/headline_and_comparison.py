@@ -112,7 +112,7 @@ def _setup_line(view: ResultsView) -> Html:
         f"{view.topology.n} peers",
         view.topology.name,
         run.data.name,
-        f"{kind} with {run.model.size:,} parameters",
+        f"{kind} with {run.model.num_parameters:,} parameters",
         f"{run.config.rounds:,} round{'s' * (run.config.rounds != 1)}",
     )
     return h.tag("p", " · ".join(filter(None, facts)), class_="soft small")
