@@ -340,6 +340,8 @@ class UnlearningProtocol(Protocol):
       the trainer is unsupported; see ``unlearning.compatibility``.
     * ``predicted_shift(run, request)``: the sensitivity its release is calibrated to.
     * ``held(run, request)``: the parts of ``needs`` that other state substitutes for.
+    * ``search_space(scale)``: what ``tune`` varies, given a ``SearchScale``. It may
+      also be a dictionary.
     * ``why_not(kind)``: advice for an unsupported request kind.
     """
 

@@ -39,6 +39,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu, walk_token
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _Fit = tuple[str, tuple[Assumption, ...]]
@@ -78,6 +79,12 @@ class FastRetrain(SupportAttributes):
     supports = ProtocolSupport(
         claim="exact", reads=frozenset({"samples"}), serves_local_layers=False
     )
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        if scale.strong_convexity:
+            return {"tolerance": log_range(0.001, 10.0)}
+        return {"hops": scale.affordable(scale.batches / RrDu.local_batches)}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

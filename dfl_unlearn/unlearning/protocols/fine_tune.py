@@ -80,6 +80,7 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
 )
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import check_learning_rate
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -127,6 +128,13 @@ class FineTune(SupportAttributes):
     learning_rate: float | Literal["restart", "last"] = "restart"
 
     supports = ProtocolSupport(claim="certified", reads=TRAINS, without_requester=True)
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        rounds, rate = scale.affordable(scale.rounds), scale.learning_rate
+        if self.epsilon is not None:  # a certificate needs training's own rate
+            return {"rounds": rounds}
+        return {"rounds": rounds, "learning_rate": ["restart", rate, 3 * rate]}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

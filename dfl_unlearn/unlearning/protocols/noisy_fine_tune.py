@@ -57,6 +57,7 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
 )
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _SAFE = 1 + 1e-9  # for the rounding of clipping and calibration
@@ -114,6 +115,10 @@ class NoisyFineTune(SupportAttributes):
         noised_only=True,
         after_any_steps=True,  # the ball bounds any training result
     )
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        return {"rounds": scale.affordable(scale.rounds)}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -12,6 +12,7 @@ from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestErr
 from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     UnlearningMethod,
@@ -51,6 +52,16 @@ class AtPeerFields(UnlearningProtocol):
     maintain_threshold: float = 0.5
     rewind_rounds: int | None = None
     influence_threshold: float = 0.0
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        space = {
+            "gossip_rounds": scale.affordable(scale.rounds, 0.8),
+            "gossip_after": ["train"],
+        }
+        if not hasattr(self.method, "optimizer"):
+            return space
+        return {"method.optimizer.learning_rate": log_range(0.001, 1.0), **space}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters and reject those that ``reentry`` ignores.

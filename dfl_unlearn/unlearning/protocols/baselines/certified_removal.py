@@ -60,6 +60,7 @@ from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     check_one_model,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _NAME = "certified-removal"
@@ -96,6 +97,11 @@ class CertifiedRemoval(HiddenGradient, SupportAttributes):
     supports = ProtocolSupport(
         claim="certified", reads=CORRECTS, serves_local_layers=False
     )
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        l2 = scale.strong_convexity
+        return {"noise_std": log_range(l2 / 1000, l2 / 3)} if l2 else {}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

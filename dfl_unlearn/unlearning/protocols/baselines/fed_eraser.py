@@ -15,6 +15,7 @@ References:
     removal from federated learning models [recalled].
 """
 
+import math
 from dataclasses import dataclass, replace
 
 import torch
@@ -42,6 +43,7 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     replayed_updates,
     weight_ratios_after_request,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -77,6 +79,15 @@ class FedEraser(SupportAttributes):
         needs=frozenset({"initial_state"}),
         without_requester=True,
     )
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        # At most half of the budget goes to the calibration, and half to recovery.
+        least = math.ceil(2 * self.calibration / (scale.max_cost or 1.0))
+        return {
+            "every": log_range(least, 4 * least),
+            "recovery_rounds": scale.affordable(scale.rounds, 0.5),
+        }
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

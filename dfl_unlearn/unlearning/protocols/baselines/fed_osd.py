@@ -62,6 +62,7 @@ from dfl_unlearn.unlearning.requests.recovery_message_log import (
     log_cost_without_training,
     retain_set_engine_setup,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport
 
 DEFAULT_RATE = 3.0
@@ -93,6 +94,15 @@ class FedOsd(RecoveringBaseline):
     learning_rate: float | None = None
 
     supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        rate = scale.learning_rate
+        return {
+            "learning_rate": log_range(0.3 * rate, 30 * rate),
+            "recovery_rounds": scale.affordable(scale.rounds, 0.7),
+            "rounds": scale.affordable(scale.rounds, 0.25),
+        }
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -36,6 +36,7 @@ from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
     StepResult,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.support import ProtocolSupport
 
@@ -69,6 +70,10 @@ class FedQuit(RecoveringBaseline):
     epochs: int = 1
 
     supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        return {"reach": log_range(0.3, 10.0), **super().search_space(scale)}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

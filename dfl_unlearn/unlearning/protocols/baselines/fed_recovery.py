@@ -40,6 +40,7 @@ from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     replayed_updates,
     weight_ratios_after_request,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -69,6 +70,10 @@ class FedRecovery(SupportAttributes):
         needs=frozenset({"initial_state"}),
         refuses_statistics=STORED_STEPS,
     )
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        return {"recovery_rounds": scale.affordable(scale.rounds)}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -38,6 +38,7 @@ from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport
 
 DEFAULT_FACTOR = 4.0
@@ -72,6 +73,10 @@ class NegatedUpdate(RecoveringBaseline):
     within_round: bool = False
 
     supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        return {"factor": log_range(1.0, 100.0), **super().search_space(scale)}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -37,6 +37,7 @@ from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import 
     check_classifier,
     check_one_model,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _UNTRAINED = 10
@@ -73,6 +74,13 @@ class ProjectedAscent(SupportAttributes):
     supports = ProtocolSupport(
         kinds=frozenset({"peer"}), reads=CORRECTS, serves_local_layers=False
     )
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        return {
+            "learning_rate": log_range(0.001, 1.0),
+            "recovery_rounds": scale.affordable(scale.rounds, 0.8),
+        }
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

@@ -17,6 +17,7 @@ from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 from dfl_unlearn.unlearning.support import SupportAttributes
 
 StepResult = tuple[Tensor, Mapping[str, float | str]]
@@ -31,6 +32,11 @@ class RecoveringBaseline(SupportAttributes):
 
     recovery_share: ClassVar[float] = 0.2
     """Default number of recovery rounds, as a fraction of the rounds of training."""
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        # The unlearning step takes a small part of the budget.
+        return {"recovery_rounds": scale.affordable(scale.rounds, 0.97)}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

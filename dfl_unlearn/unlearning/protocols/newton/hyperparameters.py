@@ -15,6 +15,7 @@ from dfl_unlearn.unlearning.hyperparameter_checks import (
     check_epsilon_and_delta,
     check_round_counts,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 
 Target = Literal["consensus", "dsgd_fixed_point"]
 NewtonScope = Literal["joint", "release", "view", "view_joint"]
@@ -149,6 +150,14 @@ class NewtonFields(UnlearningProtocol):
     disclose_m: bool = False
     assume_secure_aggregation: bool = False
     solver: Solver = "auto"
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        # A looser cap saves steps of the solver, and costs noise.
+        return {
+            "residual_cap": log_range(1e-4, 0.1),
+            "recovery_rounds": scale.affordable(scale.rounds, 0.25),
+        }
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters individually and in combination."""

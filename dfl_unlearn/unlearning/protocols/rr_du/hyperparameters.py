@@ -15,6 +15,7 @@ from dfl_unlearn.unlearning.hyperparameter_checks import (
 )
 from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import Alignment
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import NaturalVisit
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,6 +129,14 @@ class RrDuFields(UnlearningProtocol):
     relearning: Literal["fitted", "plain"] = "fitted"
     noise_enters: Literal["gradient", "step"] = "gradient"
     noise_constant: float = CYFFERS_KAPPA
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        return {
+            "hops": scale.affordable(scale.batches),
+            "local_batches": [1],
+            "public_radius": log_range(0.5, 20.0),
+        }
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters individually and in combination."""
