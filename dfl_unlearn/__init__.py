@@ -139,6 +139,9 @@ _TOPICS = {
     "Sweeps": {
         "benchmark": "dfl_unlearn.experiment.sweeps.benchmark",
         "BenchmarkResult": "dfl_unlearn.experiment.sweeps.benchmark",
+        "tune": "dfl_unlearn.experiment.sweeps.tune",
+        "TuneResult": "dfl_unlearn.experiment.sweeps.tune_result",
+        "SearchScale": "dfl_unlearn.unlearning.search_space",
         "Sweep": "dfl_unlearn.experiment.sweeps.plan",
         "run_sweep": "dfl_unlearn.experiment.sweeps.run",
         "failed_cases": "dfl_unlearn.experiment.sweeps.failure_log",
@@ -285,6 +288,9 @@ __all__ = [  # noqa: RUF022
     # Sweeps
     "benchmark",
     "BenchmarkResult",
+    "tune",
+    "TuneResult",
+    "SearchScale",
     "Sweep",
     "run_sweep",
     "failed_cases",
@@ -366,6 +372,8 @@ if TYPE_CHECKING:
     from dfl_unlearn.experiment.sweeps.failure_log import failed_cases
     from dfl_unlearn.experiment.sweeps.plan import Sweep
     from dfl_unlearn.experiment.sweeps.run import run_sweep
+    from dfl_unlearn.experiment.sweeps.tune import tune
+    from dfl_unlearn.experiment.sweeps.tune_result import TuneResult
     from dfl_unlearn.flower import (
         AppNetwork,
         AppSteps,
@@ -430,6 +438,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.protocols.retrain import Retrain
     from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
     from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
+    from dfl_unlearn.unlearning.search_space import SearchScale
     from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
     from dfl_unlearn.unlearning.support import ProtocolSupport
     from dfl_unlearn.unlearning.train_from_linearized import train_ordinary

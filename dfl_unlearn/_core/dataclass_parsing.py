@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, Union
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.tuning_record import TUNED_ON, TuningRecord, with_tuning
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.registry import Registry
 
@@ -252,9 +253,14 @@ class _TableParser:
             )
         rest = {key: value for key, value in table.items() if key != "use"}
         if inspect.isclass(entry):
-            return self._parse_dataclass(
+            record = None
+            if TUNED_ON in rest and hasattr(entry, "unlearn"):
+                at = _join_key_path(path, TUNED_ON)
+                record = self.value(TuningRecord, rest.pop(TUNED_ON), at)
+            built = self._parse_dataclass(
                 entry, rest, path, default if name == usual else None
             )
+            return built if None in (built, record) else with_tuning(built, record)
         own = (
             declared_settings(annotation)
             if dataclasses.is_dataclass(annotation)

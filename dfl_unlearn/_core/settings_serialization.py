@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core.dataclass_parsing import declared_settings
+from dfl_unlearn._core.tuning_record import tuning_entry
 from dfl_unlearn.registry import Registry
 
 RELEASE = 4
@@ -72,7 +73,7 @@ def stored_fields(value: Any) -> dict[str, Any]:
         or not _strictly_equal(
             getattr(value, f.name), meant.get(f.name, _field_default(f))
         )
-    }
+    } | tuning_entry(value)
 
 
 def implied_legacy_fields(cls: Any, table: Mapping[str, Any]) -> dict[str, Any]:

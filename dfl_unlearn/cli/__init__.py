@@ -35,6 +35,7 @@ from dfl_unlearn.cli.commands import (
     resume,
     run,
     sweep,
+    tune,
     unlearn,
 )
 from dfl_unlearn.cli.import_user_components import import_file
@@ -112,6 +113,7 @@ app.command(cls=_Command)(resume.resume)
 app.command(cls=_Command)(unlearn.unlearn)
 app.command(cls=_Command)(erase.erase)
 app.command(cls=_Command)(benchmark.benchmark)
+app.command(cls=_Command)(tune.tune)
 app.command(cls=_Command)(sweep.sweep)
 app.command(cls=_Command)(flower.flower)
 app.command(cls=_Command)(graph.graph)

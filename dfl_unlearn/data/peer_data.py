@@ -48,7 +48,7 @@ from dfl_unlearn.data.peer_splits import (
     partition_dataset,
     split_test_set_by_peer,
 )
-from dfl_unlearn.data.source_records import ELSEWHERE, SourceRecords, Texts
+from dfl_unlearn.data.source_records import SourceRecords, Texts
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import (
     DataError,
@@ -673,10 +673,7 @@ class PeerData:
         rows = int(self.origin.max()) + 1
         if known is None:
             return SourceRecords.in_order(f"the source of {self.name}", rows, tests)
-        if len(known.test_origin) == tests:
-            return known
-        elsewhere = np.full(tests, ELSEWHERE)
-        return replace(known, test_origin=elsewhere, test_ids=None, test_checksums=None)
+        return known if len(known.test_origin) == tests else known.without_tests(tests)
 
     @property
     def ids(self) -> Texts | None:

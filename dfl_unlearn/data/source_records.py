@@ -66,6 +66,11 @@ class SourceRecords:
             test_origin=np.full(tests, ELSEWHERE),
         )
 
+    def without_tests(self, tests: int) -> "SourceRecords":
+        """Return the records for another test set, of samples from elsewhere."""
+        elsewhere = np.full(tests, ELSEWHERE)
+        return replace(self, test_origin=elsewhere, test_ids=None, test_checksums=None)
+
     def taking(self, train: Index, test: Index) -> "SourceRecords":
         """Return the records of a subset of the training and the test samples."""
         ids, sums = self.test_ids, self.test_checksums

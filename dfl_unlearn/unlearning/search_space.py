@@ -32,7 +32,7 @@ class SearchScale:
 
     Example:
         >>> from dfl_unlearn import SearchScale
-        >>> scale = SearchScale(rounds=300, batches=6000, learning_rate=0.1, max_cost=0.2)
+        >>> scale = SearchScale(rounds=300, batches=900, learning_rate=1, max_cost=0.2)
         >>> scale.affordable(scale.rounds)
         {'low': 20, 'high': 60, 'log': False}
     """

@@ -2,7 +2,8 @@
 
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -48,46 +49,58 @@ def _names(what: str) -> Any:
     return typer.Option(metavar="A,B", help=what)
 
 
+Settings = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[FILE] [key=value]...",
+        help="An experiment file, in which topology, data and model may be lists, "
+        "and changes to it.",
+    ),
+]
+Topologies = Annotated[str | None, _names("Topologies (default: ring).")]
+Datasets = Annotated[str | None, _names("Datasets (default: digits).")]
+Models = Annotated[str | None, _names("Models (default: logistic).")]
+Requests = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="WHAT",
+        help="What to forget: peer=3, peer=1,3, class=0, label=dog, ids=A,B, "
+        "each-peer or poisoned. May be repeated.",
+    ),
+]
+Protocols = Annotated[str | None, _names("Protocols and baselines.")]
+Metrics = Annotated[str | None, _names("Metrics besides the standard ones.")]
+Seeds = Annotated[str | None, _names("Seeds, e.g. 0,1,2 (default: 0).")]
+Rounds = Annotated[int | None, typer.Option(help="Rounds of training.")]
+Peers = Annotated[
+    int | None, typer.Option(help="Peers of a named topology (default: 8).")
+]
+Name = Annotated[
+    str | None,
+    typer.Option(help="Name of the folder (default: the file's, or the command's)."),
+]
+Jobs = Annotated[
+    int | None, typer.Option(help="Cases to run in parallel (default: one per core).")
+]
+CaseEngine = Annotated[
+    str, typer.Option(metavar="processes|ray", help="Backend that runs the cases.")
+]
+
+
 def benchmark(
-    settings: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[FILE] [key=value]...",
-            help="An experiment file, in which topology, data and model may be lists, "
-            "and changes to it.",
-        ),
-    ] = None,
-    topology: Annotated[str | None, _names("Topologies (default: ring).")] = None,
-    data: Annotated[str | None, _names("Datasets (default: digits).")] = None,
-    model: Annotated[str | None, _names("Models (default: logistic).")] = None,
-    request: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="WHAT",
-            help="What to forget: peer=3, peer=1,3, class=0, label=dog, ids=A,B, "
-            "each-peer or poisoned. "
-            "May be repeated.",
-        ),
-    ] = None,
-    protocols: Annotated[str | None, _names("Protocols and baselines.")] = None,
-    metrics: Annotated[str | None, _names("Metrics besides the standard ones.")] = None,
-    seeds: Annotated[str | None, _names("Seeds, e.g. 0,1,2 (default: 0).")] = None,
-    rounds: Annotated[int | None, typer.Option(help="Rounds of training.")] = None,
-    peers: Annotated[
-        int | None, typer.Option(help="Peers of a named topology (default: 8).")
-    ] = None,
-    name: Annotated[
-        str | None,
-        typer.Option(help="Name of the folder (default: the file's, or benchmark)."),
-    ] = None,
-    jobs: Annotated[
-        int | None,
-        typer.Option(help="Cases to run in parallel (default: one per core)."),
-    ] = None,
-    engine: Annotated[
-        str,
-        typer.Option(metavar="processes|ray", help="Backend that runs the cases."),
-    ] = "processes",
+    settings: Settings = None,
+    topology: Topologies = None,
+    data: Datasets = None,
+    model: Models = None,
+    request: Requests = None,
+    protocols: Protocols = None,
+    metrics: Metrics = None,
+    seeds: Seeds = None,
+    rounds: Rounds = None,
+    peers: Peers = None,
+    name: Name = None,
+    jobs: Jobs = None,
+    engine: CaseEngine = "processes",
     ray_address: RayAddress = None,
     ray_allow_remote: RayAllowRemote = False,
     runs: Runs = None,
@@ -103,8 +116,6 @@ def benchmark(
     fails, the command exits with the code of the first failure; a crash also prints
     its traceback, and leaves only the CSV table.
     """
-    from dfl_unlearn._core.files.config_file import parse_override, read_config_file
-    from dfl_unlearn.experiment import override
     from dfl_unlearn.experiment.sweeps import failed_cases
     from dfl_unlearn.experiment.sweeps.benchmark import benchmark as run_benchmark
     from dfl_unlearn.reporting.results.missing_results import NOT_APPLICABLE
@@ -112,45 +123,18 @@ def benchmark(
 
     set_common_options(runs, as_json, quiet, debug)
     one_of(("processes", "ray"), **{"--engine": engine})
-    changes, table = list(settings or ()), dict[str, Any]()
-    if changes and "=" not in changes[0]:
-        file = Path(changes.pop(0))
-        table = {"name": file.stem, **read_config_file(file)}
-    listed = {"topology": topology, "data": data, "model": model}
-    for key, text in {**listed, "unlearning": protocols}.items():
-        if text is not None:
-            forms = [{"use": word.strip()} for word in text.split(",")]
-            table[key] = forms[0] if key in listed and len(forms) == 1 else forms
-    if request:
-        table["forget"] = list(map(_parse_request, request))
-    for key, default in (
-        ("topology", "ring"),
-        ("data", "digits"),
-        ("model", "logistic"),
-    ):
-        table.setdefault(key, {"use": default})
-    table.setdefault("training", {"converge": True})
-    if rounds is not None:
-        changes.append(f"training.rounds={rounds}")
-    for text in changes:
-        override(table, *parse_override(text))
-    name = table.get("name", "benchmark") if name is None else name
-    named: dict[str, Any] = {"--name": name}
-    identifier(**named)
-    arguments = _arguments_of(table)
-    if seeds is not None:
-        arguments["seeds"] = parse_seeds(seeds)
-    if metrics is not None:
-        arguments["metrics"] = metrics.split(",")
+    table = experiment_table(
+        settings, topology, data, model, request, protocols, rounds
+    )
+    name = folder_name(name, table, "benchmark")
+    arguments = arguments_of(table, seeds, metrics)
     arguments |= {"peers": peers, "engine": engine, "progress": not common.quiet}
     folder = runs_root(common.runs) / name
     arguments |= {"ray_address": ray_address, "ray_allow_remote": ray_allow_remote}
     crash = None
     try:
-        result = run_benchmark(**arguments, folder=folder, jobs=jobs)
-    except StoppedError as stop:
-        message = f"{stop}; completed cases are saved, repeat the command to resume"
-        raise StoppedError(stop.signum, message) from None
+        with resumable():
+            result = run_benchmark(**arguments, folder=folder, jobs=jobs)
     except ProtocolCrashError as error:
         result, crash = error.result, error
     for suffix, export in (("tex", result.to_latex), ("md", result.to_markdown)):
@@ -185,6 +169,63 @@ def benchmark(
         sys.exit(failed[0].exit_code)
 
 
+def experiment_table(
+    settings: list[str] | None,
+    topology: str | None,
+    data: str | None,
+    model: str | None,
+    request: list[str] | None,
+    protocols: str | None,
+    rounds: int | None,
+) -> dict[str, Any]:
+    """Return the tables of the experiment file, with the options applied."""
+    from dfl_unlearn._core.files.config_file import parse_override, read_config_file
+    from dfl_unlearn.experiment import override
+
+    changes, table = list(settings or ()), dict[str, Any]()
+    if changes and "=" not in changes[0]:
+        file = Path(changes.pop(0))
+        table = {"name": file.stem, **read_config_file(file)}
+    listed = {"topology": topology, "data": data, "model": model}
+    for key, text in {**listed, "unlearning": protocols}.items():
+        if text is not None:
+            forms = [{"use": word.strip()} for word in text.split(",")]
+            table[key] = forms[0] if key in listed and len(forms) == 1 else forms
+    if request:
+        table["forget"] = list(map(_parse_request, request))
+    for key, default in (
+        ("topology", "ring"),
+        ("data", "digits"),
+        ("model", "logistic"),
+    ):
+        table.setdefault(key, {"use": default})
+    table.setdefault("training", {"converge": True})
+    if rounds is not None:
+        changes.append(f"training.rounds={rounds}")
+    for text in changes:
+        override(table, *parse_override(text))
+    return table
+
+
+def folder_name(given: str | None, table: Mapping[str, Any], default: str) -> str:
+    """Return the validated ``--name``, or else that of the file or the command."""
+    named: dict[str, Any] = {
+        "--name": table.get("name", default) if given is None else given
+    }
+    identifier(**named)
+    return str(named["--name"])
+
+
+@contextmanager
+def resumable() -> Iterator[None]:
+    """Say how to resume if a signal stops the block."""
+    try:
+        yield
+    except StoppedError as stop:
+        message = f"{stop}; completed cases are saved, repeat the command to resume"
+        raise StoppedError(stop.signum, message) from None
+
+
 def _parse_request(text: str) -> dict[str, Any]:
     kind, _, value = text.partition("=")
     words = [int(w) if re.fullmatch("[0-9]{1,9}", w) else w for w in value.split(",")]
@@ -205,8 +246,10 @@ def _parse_request(text: str) -> dict[str, Any]:
     )
 
 
-def _arguments_of(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of ``benchmark`` that an experiment's tables give."""
+def arguments_of(
+    table: Mapping[str, Any], seeds: str | None, metrics: str | None
+) -> dict[str, Any]:
+    """Return the arguments of ``benchmark`` that tables and two options give."""
     flat: dict[str, Any] = {}
     for key, value in table.items():
         if key in ("evaluation", "sweep") and isinstance(value, Mapping):
@@ -225,4 +268,8 @@ def _arguments_of(table: Mapping[str, Any]) -> dict[str, Any]:
         )
     if flat.get("evaluation.metrics") == "default":
         del flat["evaluation.metrics"]
+    if seeds is not None:
+        flat["sweep.seeds"] = parse_seeds(seeds)
+    if metrics is not None:
+        flat["evaluation.metrics"] = metrics.split(",")
     return {name: flat[key] for key, name in _ARGUMENTS.items() if key in flat}

@@ -153,12 +153,17 @@ def sweep_points(
 
 
 def _draw_axis_value(axis: str, values: Any, seed: int, k: int) -> Any:
-    """Draw the k-th value of an axis, independently of all other draws.
+    """Draw the k-th value of an axis, independently of all other draws."""
+    u = float(RngTree(seed).numpy("sweep", who=axis, draw=k).random())
+    return value_at(values, u)
+
+
+def value_at(values: Any, u: float) -> Any:
+    """Return the value at the position ``u`` in [0, 1) of a list or a range.
 
     Returns:
         A choice, or a value of the range, ends included; an integer if both ends are.
     """
-    u = float(RngTree(seed).numpy("sweep", who=axis, draw=k).random())
     if not isinstance(values, Mapping):
         return values[int(u * len(values))]
     low, high = values["low"], values["high"]
@@ -169,6 +174,13 @@ def _draw_axis_value(axis: str, values: Any, seed: int, k: int) -> Any:
     else:
         drawn = low + u * (top - low)
     return min(math.floor(drawn), high) if whole else min(drawn, high)
+
+
+def position_in_range(bounds: Mapping[str, Any], value: float) -> float:
+    """Return where a value lies between the ends of a range, from 0 to 1."""
+    scale = math.log if bounds.get("log", False) else float
+    low, high = scale(bounds["low"]), scale(bounds["high"])
+    return (scale(value) - low) / (high - low)
 
 
 def to_json_value(value: Any) -> Any:

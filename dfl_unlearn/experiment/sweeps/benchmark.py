@@ -156,32 +156,12 @@ def benchmark(
         [['before', '', 2], ['fine-tune', 'none', 2], ['retrain', 'exact', 2]]
     """
     tables = ObjectTables({})
-    given = {
-        "topology": _listed(topology=topology),
-        "data": _listed(data=data),
-        "model": _listed(model=model),
-        "forget.0": [_request(one) for one in _listed(request=request)],
-        PROTOCOL: [
-            one if isinstance(one, Mapping | type) else as_protocol_instance(one)
-            for one in listed_protocols(protocols)
-        ],
-    }
-    axes = {
-        axis: [tables.convert(axis.split("."), value) for value in values]
-        for axis, values in given.items()
-    }
-    points = _points(axes, tables.objects, peers)
     named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
-    rest = {
-        "training": tables.convert(["training"], _training(config, rounds)),
-        "evaluation": {
-            "metrics": tables.convert(["evaluation", "metrics"], named),
-            "optional": _standard_metrics(folder),
-        },
-    }
-    rest["training"].pop("seed", None)
-    sweep = _sweep_of(points, rest, tables.objects, seeds)
-    _check_settings(
+    given = topology, data, model, request, protocols
+    points, rest = benchmark_points(tables, given, named, config, rounds, peers)
+    rest["evaluation"]["optional"] = _standard_metrics(folder)
+    sweep = sweep_of_points(points, rest, tables.objects, seeds)
+    check_settings(
         sweep if folder is None else with_folder_version_defaults(Path(folder), sweep)
     )
     with ExitStack() as cleanup:
@@ -201,11 +181,48 @@ def benchmark(
         )
         result = BenchmarkResult.of(folder)
         weakref.finalize(result.view, cleanup.pop_all().close)
-    _raise_if_crashed(result)
+    raise_if_crashed(result)
     return result
 
 
-def _raise_if_crashed(result: BenchmarkResult) -> None:
+def benchmark_points(
+    tables: ObjectTables,
+    lists: Sequence[Any],
+    metrics: Sequence[Any],
+    config: object,
+    rounds: int | None,
+    peers: int | None,
+) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    """Convert the arguments of ``benchmark``; ``lists`` are its first five.
+
+    Returns:
+        All their combinations, and the tables that these share.
+    """
+    topology, data, model, request, protocols = lists
+    given = {
+        "topology": _listed(topology=topology),
+        "data": _listed(data=data),
+        "model": _listed(model=model),
+        "forget.0": [_request(one) for one in _listed(request=request)],
+        PROTOCOL: [
+            one if isinstance(one, Mapping | type) else as_protocol_instance(one)
+            for one in listed_protocols(protocols)
+        ],
+    }
+    axes = {
+        axis: [tables.convert(axis.split("."), value) for value in values]
+        for axis, values in given.items()
+    }
+    points = _points(axes, tables.objects, peers)
+    rest = {
+        "training": tables.convert(["training"], _training(config, rounds)),
+        "evaluation": {"metrics": tables.convert(["evaluation", "metrics"], metrics)},
+    }
+    rest["training"].pop("seed", None)
+    return points, rest
+
+
+def raise_if_crashed(result: BenchmarkResult) -> None:
     """Raise an error for crashed trials, with each distinct traceback as a note."""
     crashed = [t for block in result.blocks for t in block.trials if t.crashed]
     if not crashed:
@@ -231,7 +248,7 @@ def _standard_metrics(folder: str | Path | None) -> list[str]:
     return list(base.get("evaluation", {}).get("optional", standard))
 
 
-def _check_settings(sweep: Sweep) -> None:
+def check_settings(sweep: Sweep) -> None:
     """Raise the errors that are no protocol's, before anything is written."""
     checked = set()
     for case in replace(sweep, seeds=sweep.seeds[:1]).cases():
@@ -302,7 +319,7 @@ def _points(
     return points
 
 
-def _sweep_of(
+def sweep_of_points(
     points: Sequence[Mapping[str, Any]],
     rest: Mapping[str, Any],
     objects: Mapping[str, Any],

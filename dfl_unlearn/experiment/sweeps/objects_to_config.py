@@ -17,6 +17,7 @@ from torch import nn
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.settings_serialization import settings_to_dicts
+from dfl_unlearn._core.tuning_record import tuning_entry
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.partition import partitions
@@ -94,7 +95,7 @@ class ObjectTables:
             if isinstance(value, str):
                 return {"use": value}
             if hasattr(value, "unlearn"):
-                return _protocol_table(value)
+                return protocol_table(value)
         if is_dataclass(value) and not isinstance(value, type):
             return _changed_settings(value)
         return _plain_value(keys, value)
@@ -169,7 +170,7 @@ def _request_table(request: ForgetRequest) -> dict[str, Any]:
     return _changed_settings(RequestForm.of(request))
 
 
-def _protocol_table(given: Any) -> dict[str, Any]:
+def protocol_table(given: Any) -> dict[str, Any]:
     """Return a protocol's table; an unregistered class is registered by its name."""
     register_protocols([given])
     protocol = as_protocol_instance(given)
@@ -192,9 +193,10 @@ def _changed_settings(value: Any) -> dict[str, Any]:
         return settings_to_dicts(
             part,
             (trainers, fault_models, schedules, methods),
-            entries=lambda one: {
-                f.name: getattr(one, f.name) for f in fields(one) if f.init
-            },
+            entries=lambda one: (
+                {f.name: getattr(one, f.name) for f in fields(one) if f.init}
+                | tuning_entry(one)
+            ),
             scalar=to_json_value,
         )
 

@@ -134,7 +134,8 @@ class FineTune(SupportAttributes):
         rounds, rate = scale.affordable(scale.rounds), scale.learning_rate
         if self.epsilon is not None:  # a certificate needs training's own rate
             return {"rounds": rounds}
-        return {"rounds": rounds, "learning_rate": ["restart", rate, 3 * rate]}
+        rates = [float(f"{factor * rate:.3g}") for factor in (1, 2, 4, 8)]
+        return {"learning_rate": ["restart", *rates], "rounds": rounds}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""

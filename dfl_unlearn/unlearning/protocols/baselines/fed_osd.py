@@ -97,11 +97,11 @@ class FedOsd(RecoveringBaseline):
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
-        rate = scale.learning_rate
+        rate = scale.learning_rate  # an unlearning round costs up to two of training
         return {
             "learning_rate": log_range(0.3 * rate, 30 * rate),
             "recovery_rounds": scale.affordable(scale.rounds, 0.7),
-            "rounds": scale.affordable(scale.rounds, 0.25),
+            "rounds": scale.affordable(scale.rounds, 0.15),
         }
 
     def __post_init__(self) -> None:

@@ -1,0 +1,342 @@
+"""``tune``: the same search for every protocol's hyperparameters, as sweeps."""
+
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Literal, get_args
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.key_value_format import distinguishing_settings_by_group
+from dfl_unlearn._core.tuning_record import TuningRecord, tuning_of, with_tuning
+from dfl_unlearn.data.validation_split import with_validation_as_test
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.metrics import info_of
+from dfl_unlearn.evaluation.metrics import metrics as registered
+from dfl_unlearn.experiment import Experiment, build_parts, resolved_requests
+from dfl_unlearn.experiment.in_memory_inputs import holding
+from dfl_unlearn.experiment.protocol_arguments import USUAL
+from dfl_unlearn.experiment.sweeps.benchmark import (
+    PROTOCOL,
+    BenchmarkResult,
+    benchmark_points,
+    check_settings,
+    raise_if_crashed,
+    sweep_of_points,
+)
+from dfl_unlearn.experiment.sweeps.objects_to_config import (
+    ObjectTables,
+    protocol_table,
+)
+from dfl_unlearn.experiment.sweeps.plan import Sweep
+from dfl_unlearn.experiment.sweeps.run import run_sweep
+from dfl_unlearn.experiment.sweeps.search_design import (
+    Candidate,
+    candidates,
+    protocol_from_table,
+    search_space_of,
+)
+from dfl_unlearn.experiment.sweeps.tune_result import TuneResult
+from dfl_unlearn.experiment.sweeps.tune_trials import (
+    Direction,
+    ProtocolSearch,
+    TrialReader,
+)
+from dfl_unlearn.reporting.results.comparison_rows import Column
+from dfl_unlearn.simulation.simulator import plan_training, samples_per_round
+from dfl_unlearn.unlearning.contracts import (
+    UnlearningProtocol,
+    format_settings,
+    label_of,
+    unlearners,
+)
+from dfl_unlearn.unlearning.protocols.retrain import Retrain
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
+
+_GAPS = ("gap", "paired-gap")
+
+
+def tune(
+    topology: Any = "ring",
+    data: Any = "digits",
+    model: Any = "logistic",
+    *,
+    request: Any,
+    protocols: Any = USUAL,
+    trials: int = 16,
+    max_cost: float | None = None,
+    space: Mapping[str, SearchSpace] | None = None,
+    objective: Any = "gap",
+    direction: Direction | None = None,
+    metrics: Any = (),
+    seeds: Iterable[int] | int = (0,),
+    rounds: int | None = None,
+    config: SimulationConfig | Mapping[str, Any] | None = None,
+    peers: int | None = None,
+    folder: str | Path | None = None,
+    jobs: int | None = 1,
+    engine: Literal["processes", "ray"] = "processes",
+    progress: bool = True,
+    ray_address: str | None = None,
+    ray_allow_remote: bool = False,
+) -> TuneResult:
+    """Choose each protocol's hyperparameters with the same number of trials.
+
+    The first trial is the protocol as given, and the others follow a Halton sequence
+    through its search space. A fifth of each peer's samples is held out of training and
+    takes the place of the test set, which is never read. The objective is averaged over
+    all settings and seeds. No trial with a weaker guarantee than the first is chosen.
+
+    Args:
+        topology: As in ``benchmark``.
+        data: As in ``benchmark``.
+        model: As in ``benchmark``.
+        request: As in ``benchmark``.
+        protocols: As in ``benchmark``.
+        trials: Trials per protocol. More trials extend a folder.
+        max_cost: The budget in every setting, as a fraction of the gradients of
+            ``retrain``, without preparation. The declared ranges are fitted to it, for
+            the first setting. None sets no limit.
+        space: Protocol's name -> hyperparameter -> a list of choices, or a range such
+            as ``{"low": 0.01, "high": 1.0, "log": True}``. It replaces that entry of
+            the protocol's ``search_space``; a list of one value fixes it. Epsilon and
+            delta cannot be tuned.
+        objective: A metric, by name or as a function.
+        direction: Whether the best value is the ``lower``, the ``higher`` or that
+            closest to the ``retrained`` model's. Only the gaps need none.
+        metrics: Further metrics for ``to_frame``.
+        seeds: Seeds of the trials. Use others for the final benchmark.
+        rounds: As in ``benchmark``.
+        config: As in ``benchmark``.
+        peers: As in ``benchmark``.
+        folder: Keeps a sweep per seed, so that a repeated call resumes. Each
+            ``max_cost`` and ``space`` needs its own. None uses a temporary folder.
+        jobs: As in ``benchmark``; the choice does not depend on it.
+        engine: As in ``benchmark``.
+        progress: As in ``benchmark``.
+        ray_address: As in ``benchmark``.
+        ray_allow_remote: As in ``benchmark``.
+
+    Returns:
+        The trials, and in ``best`` the chosen protocols.
+
+    Raises:
+        InvalidArgumentError: If the objective does not fit the data or lacks its
+            direction, or ``space`` names another protocol, epsilon or delta.
+        ConfigError: If a name, a setting or a value of a space is invalid.
+        ConfigMismatchError: If the folder holds trials that this call lacks.
+        ProtocolCrashError: As in ``benchmark``.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, benchmark, tune
+        >>> setting = dict(request=ForgetRequest.class_(3), peers=4, rounds=10)
+        >>> tuned = tune(**setting, protocols="fine-tune", trials=3, max_cost=0.5)
+        >>> tuned.best[0].rounds <= 5
+        True
+        >>> table = benchmark(**setting, protocols=tuned.best, seeds=[1])
+    """
+    validate.integer(trials=trials, at_least=1, at_most=10_000)
+    if max_cost is not None:
+        why = "a fraction of retraining's gradients, e.g. 0.2"
+        validate.number(max_cost=max_cost, above=0, at_most=10, why=why)
+    tables = ObjectTables({})
+    named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
+    points, rest = benchmark_points(
+        tables,
+        (topology, data, model, request, protocols),
+        [objective, *named],
+        config,
+        rounds,
+        peers,
+    )
+    measured = rest["evaluation"]["metrics"] = [
+        *dict.fromkeys(rest["evaluation"]["metrics"])
+    ]
+    given = sweep_of_points(points, rest, tables.objects, seeds)
+    check_settings(given)
+    direction = _direction_of(measured[0], direction)
+    forms = {repr(point[PROTOCOL]): point[PROTOCOL] for point in points}.values()
+    chosen = [_untuned(protocol_from_table(form, "protocols")) for form in forms]
+    _check_names(space, chosen)
+    settings = [point for point in points if point[PROTOCOL] == points[0][PROTOCOL]]
+    splits = [_Split.of(settings, rest, given, seed) for seed in given.seeds]
+    if measured[0] in _GAPS and not all(split.has_classes for split in splits):
+        raise InvalidArgumentError(
+            f"objective: must apply to data without classes, got {measured[0]!r}; use "
+            "e.g. objective='parameter-distance' with direction='lower'"
+        )
+    scale = replace(splits[0].scale, max_cost=max_cost)
+    spaces = [search_space_of(one, scale, space or {}) for one in chosen]
+    designs = [candidates(*pair, trials) for pair in zip(chosen, spaces, strict=True)]
+    tried = [one.protocol for design in designs for one in design]
+    sweeps = [split.sweep([split.retraining, *tried], rest) for split in splits]
+    with ExitStack() as cleanup:
+        if folder is None:
+            folder = cleanup.enter_context(
+                tempfile.TemporaryDirectory(prefix="dfl-unlearn-")
+            )
+        results = []
+        for sweep in sweeps:
+            place = Path(folder, f"seed-{sweep.seeds[0]}")
+            run_sweep(
+                sweep,
+                place,
+                jobs,
+                retry_failed=True,
+                progress=progress,
+                engine=engine,
+                ray_address=ray_address,
+                ray_allow_remote=ray_allow_remote,
+            )
+            results.append(BenchmarkResult.of(place))
+            raise_if_crashed(results[-1])
+    retraining = splits[0].retraining
+    reader = TrialReader(results, retraining, measured, direction)
+    labels = _distinct_labels(chosen)
+    names = dict.fromkeys(name for split in splits for name in split.names)
+    return TuneResult(
+        searches=tuple(
+            ProtocolSearch(name=name, space=own, trials=tuple(map(reader.read, design)))
+            for name, own, design in zip(labels, spaces, designs, strict=True)
+        ),
+        objective=Column.of(measured[0], info_of(registered.get(measured[0])).unit),
+        retrained=reader.read(Candidate(retraining, {})).objective,
+        direction=direction,
+        max_cost=max_cost,
+        trials=trials,
+        record=TuningRecord(seeds=tuple(given.seeds), data=tuple(names)),
+        validation_samples=splits[0].validation_samples,
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Split:
+    """The settings of one seed, with validation samples as their test sets."""
+
+    seed: int
+    points: Sequence[Mapping[str, Any]]
+    objects: Mapping[str, Any]
+    names: Sequence[str]
+    has_classes: bool
+    validation_samples: int
+    scale: SearchScale
+    retraining: Retrain
+
+    @classmethod
+    def of(
+        cls,
+        settings: Sequence[Mapping[str, Any]],
+        rest: Mapping[str, Any],
+        given: Sweep,
+        seed: int,
+    ) -> "_Split":
+        """Split each dataset once, for all requests that are applied to it."""
+        groups: dict[str, list[tuple[Mapping[str, Any], Experiment]]] = {}
+        for point in settings:
+            (case,) = sweep_of_points([point], rest, given.objects, seed).cases()
+            key = repr([point[axis] for axis in ("topology", "data", "model")])
+            groups.setdefault(key, []).append((point, case.experiment))
+        # Data that were passed as objects are left out, with their test samples.
+        others = {k: v for k, v in given.objects.items() if not k.startswith("data ")}
+        tables, points, splits, plans = ObjectTables(others), [], {}, []
+        for group in groups.values():
+            first = group[0][1]
+            with holding(given.objects):
+                topology, data, model = build_parts(first)
+            requests = [
+                request
+                for _, experiment in group
+                for request in resolved_requests(experiment, data, topology.labels)
+            ]
+            split = with_validation_as_test(data, requests, seed)
+            split = splits.setdefault(split.fingerprint(), split)
+            table = tables.convert(["data"], split)
+            points += [{**point, "data": table} for point, _ in group]
+            plan = plan_training(
+                topology, split, model, first.training, first.execution
+            )
+            remaining = resolved_requests(first, split, topology.labels)[0]
+            plans.append((plan, split.without(remaining)))
+        plan, retain = plans[0]
+        config, model = plan.config, plan.model
+        batch = config.local.batch_size or retain.retained.sum() / retain.n
+        private = config.private is not None
+        return cls(
+            seed=seed,
+            points=points,
+            objects=tables.objects,
+            names=[split.name for split in splits.values()],
+            has_classes=all(split.num_classes for split in splits.values()),
+            validation_samples=len(plan.data.test),
+            scale=SearchScale(
+                rounds=config.rounds,
+                batches=int(config.rounds * samples_per_round(retain, config) / batch),
+                learning_rate=config.local.learning_rate,
+                strong_convexity=model.l2 if model.convex else 0.0,
+            ),
+            retraining=Retrain(coupled=not private, seed_offset=int(private)),
+        )
+
+    def sweep(
+        self, protocols: Iterable[UnlearningProtocol], rest: Mapping[str, Any]
+    ) -> Sweep:
+        """Return the sweep that tries each protocol once in every setting."""
+        forms = {repr(form): form for form in map(protocol_table, protocols)}.values()
+        points = [{**point, PROTOCOL: form} for point in self.points for form in forms]
+        sweep = sweep_of_points(points, rest, self.objects, self.seed)
+        return replace(sweep, name="tune")
+
+
+def _untuned(protocol: UnlearningProtocol) -> UnlearningProtocol:
+    """Reject a protocol whose tuning could not be recorded in full."""
+    name = label_of(protocol)
+    if tuning_of(protocol) is not None:
+        raise InvalidArgumentError(
+            f"protocols: must not be tuned already, got the tuned {name}; give the "
+            "original protocol, with more trials or a narrower space"
+        )
+    try:
+        with_tuning(protocol, None)
+    except AttributeError:
+        raise InvalidArgumentError(
+            f"protocols: must be able to carry the record of their tuning, got {name} "
+            "with slots; remove slots=True from its @dataclass"
+        ) from None
+    return protocol
+
+
+def _distinct_labels(protocols: Sequence[UnlearningProtocol]) -> list[str]:
+    pairs = [(label_of(protocol), format_settings(protocol)) for protocol in protocols]
+    apart = distinguishing_settings_by_group(pairs)
+    return [f"{name} {apart[name, settings]}".rstrip() for name, settings in pairs]
+
+
+def _direction_of(objective: str, direction: Direction | None) -> Direction:
+    if direction is None and objective not in _GAPS:
+        raise InvalidArgumentError(
+            f"direction: must be given for the objective {objective!r}, got None; pass "
+            "'lower', 'higher', or 'retrained' for the retrained model's value"
+        )
+    validate.one_of(get_args(Direction), direction=direction or "lower")
+    return direction or "lower"
+
+
+def _check_names(
+    space: Mapping[str, SearchSpace] | None, protocols: Sequence[UnlearningProtocol]
+) -> None:
+    if space is None:
+        return
+    validate.of_type(
+        Mapping, why="e.g. {'fine-tune': {'rounds': [5, 10]}}", space=space
+    )
+    names = {
+        name: None for p in protocols for name in (label_of(p), unlearners.name_of(p))
+    }
+    for name in space:
+        if name not in names:
+            raise InvalidArgumentError(
+                f"space: keys must be among the tuned protocols ({', '.join(names)}), "
+                f"got {validate.safe_repr(name)}; add it to protocols, or correct it"
+            )

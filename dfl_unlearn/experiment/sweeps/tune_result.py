@@ -1,0 +1,253 @@
+"""The result of ``tune``: the chosen protocols, their table and their figure."""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.key_value_format import format_settings_line
+from dfl_unlearn._core.tuning_record import TuningRecord, with_tuning
+from dfl_unlearn._core.wording import counted
+from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.experiment.sweeps.search_design import edge_of
+from dfl_unlearn.experiment.sweeps.tune_trials import (
+    Direction,
+    ProtocolSearch,
+    TuningTrial,
+)
+from dfl_unlearn.reporting.results.comparison_rows import Column, format_guarantee
+from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
+    CostPanel,
+    CostPoint,
+    best_at_each_cost,
+)
+from dfl_unlearn.reporting.results.missing_results import missing_note
+from dfl_unlearn.reporting.results.text_table_formats import TextTable
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.protocols.retrain import Retrain
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
+
+_BEST = {
+    "lower": "lowest",
+    "higher": "highest",
+    "retrained": "smallest distance from the retrained model's",
+}
+_AT_THE_BUDGET = 0.7  # from this fraction of it, a larger count would hardly fit
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class TuneResult:
+    """The result of ``tune``: print it, and pass ``best`` to ``benchmark``.
+
+    Its scores chose the settings, so they are too good; report the benchmark's.
+
+    Attributes:
+        searches: Each protocol's search space and trials.
+        objective: The metric that was optimized.
+        direction: Which of its values is best.
+        max_cost: The budget, or None.
+        trials: The number of trials that was asked for.
+        record: The seeds and the names of the datasets.
+        validation_samples: Their number, in the first setting.
+        retrained: The objective of ``retrain``.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, tune
+        >>> request = ForgetRequest.class_(3)
+        >>> tuned = tune(request=request, protocols="negation", trials=2, rounds=8)
+        >>> tuned.to_frame()["settings"].tolist()
+        ['', 'recovery_rounds=7']
+    """
+
+    searches: tuple[ProtocolSearch, ...]
+    objective: Column
+    direction: Direction
+    max_cost: float | None
+    trials: int
+    record: TuningRecord
+    validation_samples: int
+    retrained: float
+
+    @property
+    def best(self) -> list[UnlearningProtocol]:
+        """The chosen protocols; one without a trial within the budget is left out.
+
+        Each carries the record of its tuning, which makes its guarantee conditional.
+        """
+        return [
+            with_tuning(trial.protocol, self.record if len(search.trials) > 1 else None)
+            for search in self.searches
+            if (trial := self._choice(search))
+        ]
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """Warnings, e.g. of a value at the edge of its range."""
+        return tuple(note for search in self.searches for note in self._notes(search))
+
+    def to_frame(self) -> "pd.DataFrame":
+        """Return one row per trial.
+
+        Returns:
+            The columns ``method``, ``trial`` (from 1), ``settings`` (the values from
+            the search space), ``objective``, each metric, ``cost`` and ``preparation``
+            (fractions of retraining's gradients), ``claim``, ``eligible``, ``chosen``
+            and ``reason``.
+        """
+        import pandas as pd
+
+        return pd.DataFrame(
+            {
+                "method": search.name,
+                "trial": number,
+                "settings": format_settings_line(trial.values),
+                "objective": trial.objective,
+                **trial.scores,
+                "cost": trial.cost,
+                "preparation": trial.preparation,
+                "claim": self._claim(search, trial),
+                "eligible": any(trial is t for t in search.within(self.max_cost)),
+                "chosen": trial is self._choice(search),
+                "reason": trial.reason,
+            }
+            for search in self.searches
+            for number, trial in enumerate(search.trials, 1)
+        )
+
+    def plot(self, path: str | Path | None = None, **options: Any) -> "PaperFigure":
+        """Draw each protocol's best objective at each budget, on validation samples.
+
+        Args:
+            path: A ``.pdf``, ``.svg`` or ``.png`` file to save it to, or None.
+            **options: ``size``, ``font``, ``font_size`` and ``title``, as in ``plot``.
+
+        Returns:
+            The figure.
+        """
+        from dfl_unlearn.reporting.plots.gap_against_cost import cost_figure
+
+        lines, untouched = {}, math.nan
+        for search in self.searches:
+            if search.comparable and not isinstance(search.trials[0].protocol, Retrain):
+                points = [
+                    CostPoint(t.cost, t.objective, self._claim(search, t))
+                    for t in search.comparable
+                ]
+                higher = self.direction == "higher"
+                lines[search.name] = best_at_each_cost(points, higher=higher)
+                if not search.comparable[0].reason:
+                    untouched = search.comparable[0].untouched
+        panel = CostPanel(
+            title="Best trial within each budget, on validation samples",
+            column=self.objective,
+            lines=lines,
+            untouched=untouched,
+            retrained=self.retrained,
+            budgets=True,
+        )
+        figure = cost_figure([panel], **options)
+        if path is not None:
+            figure.save(path)
+        return figure
+
+    def __repr__(self) -> str:
+        """Return the table, the chosen values and the warnings."""
+        return self._text_table().to_text()
+
+    def _repr_html_(self) -> h.Html:
+        """Return the same as HTML, for notebooks."""
+        return self._text_table().to_html()
+
+    def _choice(self, search: ProtocolSearch) -> TuningTrial | None:
+        """Return the best trial within the budget, and of equal ones the first."""
+        sign = -1 if self.direction == "higher" else 1
+        eligible = search.within(self.max_cost)
+        return min(eligible, key=lambda trial: sign * trial.objective, default=None)
+
+    def _claim(self, search: ProtocolSearch, trial: TuningTrial) -> str:
+        lowered = trial.claim in CLAIMED and len(search.trials) > 1
+        return "certified_conditional" if lowered else trial.claim
+
+    def _text_table(self) -> TextTable:
+        def score(trial: TuningTrial) -> str:
+            return self.objective.format_value(trial.objective).removesuffix(" %")
+
+        rows, chosen = [], {}
+        for search in self.searches:
+            if (trial := self._choice(search)) is None:
+                why = "over budget" if search.comparable else search.trials[0].reason
+                rows.append([search.name, why.partition(":")[0]])
+                continue
+            claim, first = self._claim(search, trial), search.trials[0]
+            costs = first.cost, trial.cost, trial.preparation
+            given, tuned, preparation = (_percent(cost) for cost in costs)
+            counts = map(str, (len(search.trials), len(search.within(self.max_cost))))
+            guarantee = format_guarantee(claim, trial.epsilon, ())
+            row = *counts, score(first), given, score(trial), tuned, preparation
+            rows.append([search.name, *row, guarantee])
+            chosen[search.name] = format_settings_line(trial.values) or "as given"
+        unit = " (%)" * (self.objective.unit == "fraction")
+        name = self.objective.metric
+        budget = f" at a cost of at most {100 * (self.max_cost or 0):g} %"
+        budget *= self.max_cost is not None
+        seeds = ", ".join(map(str, self.record.seeds))
+        return TextTable(
+            head=[
+                *("", "trials", "eligible"),
+                *(f"default {name}{unit}", "default cost (%)"),
+                *(f"tuned {name}{unit}", "tuned cost (%)"),
+                *("preparation (%)", "guarantee"),
+            ],
+            sections=[(f"Tuned for the {_BEST[self.direction]} {name}{budget}", rows)],
+            caption=f"Costs are gradients relative to retrain. Scores are from "
+            f"{counted(self.validation_samples, 'validation sample')} and the "
+            f"seed{'s' * (len(self.record.seeds) > 1)} {seeds}; report a benchmark on "
+            "other seeds. The chosen values are:",
+            legend=chosen,
+            notes=self.notes,
+            split_at=7,
+        )
+
+    def _notes(self, search: ProtocolSearch) -> Iterator[str]:
+        name, trial = search.name, self._choice(search)
+        if not search.comparable:
+            yield missing_note(name, search.trials[0].reason)
+            return
+        if trial is None:
+            least = _percent(min(one.cost for one in search.comparable))
+            yield f"{name} is left out: its cheapest trial costs {least} %."
+            return
+        if trial.reason:
+            yield f"In some settings, {missing_note(name, trial.reason)}"
+        if len(search.trials) < self.trials and not isinstance(trial.protocol, Retrain):
+            why = "has no more settings" if search.space else "is empty"
+            yield (
+                f"{name} had {len(search.trials)} of {self.trials} trials, since its "
+                f"search space {why}; see the argument space."
+            )
+        for key, value in trial.values.items():
+            edge = edge_of(search.space[key], value)
+            counts_work = edge == "high" and isinstance(value, int)
+            if counts_work and trial.cost >= _AT_THE_BUDGET * (self.max_cost or 1.0):
+                continue
+            least_count = edge == "low" and isinstance(value, int) and value in (0, 1)
+            if edge and not least_count:
+                yield (
+                    f"{name}: {key}={value:g} is at the {edge} edge of its range, "
+                    f"{_format_range(search.space[key])}; a wider one may be better."
+                )
+
+
+def _percent(fraction: float) -> str:
+    return "-" if math.isnan(fraction) else f"{100 * fraction:.1f}"
+
+
+def _format_range(values: Any) -> str:
+    ends = (values["low"], values["high"]) if isinstance(values, Mapping) else values
+    return f"{min(ends):g} to {max(ends):g}"

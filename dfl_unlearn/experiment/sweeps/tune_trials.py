@@ -1,0 +1,165 @@
+"""The trials of ``tune``, averaged over settings and seeds, and which are eligible."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from statistics import fmean
+from typing import Any, Literal
+
+from dfl_unlearn._core.files.atomic_write import to_json
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.experiment.sweeps.benchmark import PROTOCOL
+from dfl_unlearn.experiment.sweeps.objects_to_config import protocol_table
+from dfl_unlearn.experiment.sweeps.search_design import Candidate
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+from dfl_unlearn.reporting.results.benchmark_trials import Trial
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.protocols.retrain import Retrain
+
+Direction = Literal["lower", "higher", "retrained"]
+_Setting = tuple[object, ...]
+"""Seed, request, and the value on each other axis."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TuningTrial:
+    """One choice of hyperparameters, measured on the validation samples.
+
+    Attributes:
+        protocol: The protocol.
+        values: The values from the search space; empty for the first trial.
+        reason: Why a result is missing in some setting, or "".
+        settings: The settings in which it has a result.
+        scores: The mean of each metric.
+        objective: The mean objective; with ``retrained``, its mean distance.
+        untouched: The same for the models before the request; NaN if it has none.
+        cost: Its gradients as a fraction of retraining's, in the costliest setting.
+        preparation: The same for the gradients that precede any request.
+        claim: Its weakest certificate status.
+        epsilon: Its largest guaranteed epsilon, or 0.
+    """
+
+    protocol: UnlearningProtocol
+    values: Mapping[str, Any]
+    reason: str
+    settings: frozenset[_Setting] = field(default=frozenset(), repr=False)
+    scores: Mapping[str, float] = field(default_factory=dict)
+    objective: float = math.nan
+    untouched: float = math.nan
+    cost: float = math.nan
+    preparation: float = math.nan
+    claim: str = ""
+    epsilon: float = 0.0
+
+
+class TrialReader:
+    """Reads the trials from the sweeps of all seeds."""
+
+    def __init__(
+        self,
+        tables: Sequence[BenchmarkTable],
+        retraining: Retrain,
+        metrics: Sequence[str],
+        direction: Direction,
+    ) -> None:
+        """Index the sweeps; the first metric is the objective.
+
+        Raises:
+            UnsupportedRequestError: If retraining has no result to compare costs with.
+        """
+        self._metrics, self._direction = metrics, direction
+        self._trials: dict[str, list[Trial]] = {}
+        for trial in (t for table in tables for b in table.blocks for t in b.trials):
+            key = to_json("protocol", trial.case.point[PROTOCOL])
+            self._trials.setdefault(key, []).append(trial)
+        self._retraining: dict[_Setting, int] = {}
+        for trial in self._of(retraining):
+            if not trial.attempt:
+                raise UnsupportedRequestError(
+                    "tune: needs the result of retrain as its reference, got "
+                    f"{trial.reason}"
+                )
+            self._retraining[_setting_of(trial)] = max(1, _gradients(trial, "cost"))
+
+    def read(self, candidate: Candidate) -> TuningTrial:
+        """Return a candidate's results."""
+        trials = self._of(candidate.protocol)
+        done = [t for t in trials if math.isfinite(self._objective(t, "after"))]
+        reason = next((t.reason for t in trials if t.reason), "")
+        if not reason and len(done) < len(trials):
+            reason = f"no value: {self._metrics[0]} is missing or not finite"
+        given: Any = {"protocol": candidate.protocol, "values": candidate.values}
+        if not done:
+            return TuningTrial(**given, reason=reason)
+        attempts = [trial.attempt for trial in done if trial.attempt]
+        bounds = (one.certificate and one.certificate.epsilon for one in attempts)
+        return TuningTrial(
+            **given,
+            reason=reason,
+            settings=frozenset(map(_setting_of, done)),
+            scores={
+                name: fmean(t.scores["after"].get(name, math.nan) for t in done)
+                for name in self._metrics
+            },
+            objective=fmean(self._objective(trial, "after") for trial in done),
+            untouched=fmean(self._objective(trial, "before") for trial in done),
+            cost=max(self._relative(trial, "cost") for trial in done),
+            preparation=max(self._relative(trial, "preparation") for trial in done),
+            claim=min((attempt.claim for attempt in attempts), key=CLAIMS.index),
+            epsilon=max((b for b in bounds if isinstance(b, int | float)), default=0.0),
+        )
+
+    def _of(self, protocol: UnlearningProtocol) -> list[Trial]:
+        return self._trials[to_json("protocol", protocol_table(protocol))]
+
+    def _objective(self, trial: Trial, world: str) -> float:
+        value, retrained = (
+            trial.scores.get(one, {}).get(self._metrics[0], math.nan)
+            for one in (world, "reference")
+        )
+        return abs(value - retrained) if self._direction == "retrained" else value
+
+    def _relative(self, trial: Trial, part: str) -> float:
+        return _gradients(trial, part) / self._retraining[_setting_of(trial)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProtocolSearch:
+    """One protocol's search space and trials, the first of which is as given."""
+
+    name: str
+    space: Mapping[str, Any]
+    trials: tuple[TuningTrial, ...]
+
+    @cached_property
+    def comparable(self) -> tuple[TuningTrial, ...]:
+        """The trials with all of the protocol's results and the first's guarantee."""
+        settings = frozenset().union(*(trial.settings for trial in self.trials))
+        complete = [t for t in self.trials if t.settings and t.settings == settings]
+        return tuple(t for t in complete if not _is_weaker(t, complete[0]))
+
+    def within(self, max_cost: float | None) -> list[TuningTrial]:
+        """Return the comparable trials that keep a budget; ``retrain`` needs none."""
+        if max_cost is None or isinstance(self.trials[0].protocol, Retrain):
+            return list(self.comparable)
+        return [t for t in self.comparable if t.cost <= max_cost * (1 + 1e-9)]
+
+
+def _is_weaker(trial: TuningTrial, first: TuningTrial) -> bool:
+    if CLAIMS.index(trial.claim) < CLAIMS.index(first.claim):
+        return True
+    # A calibrated epsilon differs by rounding.
+    return bool(first.epsilon) and trial.epsilon > first.epsilon * (1 + 1e-6)
+
+
+def _gradients(trial: Trial, part: str) -> int:
+    """Return the gradients of a trial's ``cost`` or ``preparation``."""
+    spent = trial.record.get(part)
+    return Cost(**spent).gradient_evaluations if spent else 0
+
+
+def _setting_of(trial: Trial) -> _Setting:
+    return trial.case.seed, trial.request_id, *trial.setting.values()

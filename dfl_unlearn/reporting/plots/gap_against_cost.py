@@ -1,0 +1,146 @@
+"""Each protocol's gap to retraining against its cost, for a benchmark or a tuning."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.plots._style import GREY, TWO_COLUMNS, log_axis, percent
+from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
+from dfl_unlearn.reporting.plots.paper.facets import setting_panels
+from dfl_unlearn.reporting.plots.paper.figure import (
+    PaperFigure,
+    Rows,
+    filled,
+    keep_rows,
+    legend_below,
+    width_and_panel_stacking,
+)
+from dfl_unlearn.reporting.plots.paper.size_and_font import FigureSpec
+from dfl_unlearn.reporting.plots.paper.text_wrapping import (
+    escape_without_truncating,
+    scale_length_to_font,
+    small_font_size,
+)
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
+    CostPanel,
+    gap_panels,
+)
+from dfl_unlearn.reporting.results.figure_data.method_styles import (
+    MethodStyle,
+    method_styles,
+)
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.sweep_view import SweepView
+
+_CHEAPEST = 1e-3  # results that cost less are drawn here
+_LINEAR = 0.01  # the axis of a gap is linear below this, and logarithmic above
+_UNTOUCHED: dict[str, Any] = {"color": GREY, "linestyle": (0, (1, 1.8)), "lw": 1.4}
+
+
+def sweep_gap_against_cost(
+    view: SweepView, figure: Figure, *, where: Where = None
+) -> None:
+    """Draw a panel per setting, in which a line joins the variants of a protocol."""
+    draw_costs(gap_panels(BenchmarkTable.of(view), where), figure)
+
+
+def cost_figure(
+    panels: Sequence[CostPanel], size: Any = None, **options: Any
+) -> PaperFigure:
+    """Return a new figure of these panels; the options are those of ``plot``."""
+    sheet = FigureSpec.of(size, **options)
+    return filled(lambda figure: draw_costs(panels, figure), sheet)
+
+
+def draw_costs(panels: Sequence[CostPanel], figure: Figure) -> None:
+    """Draw the protocols, with retraining and doing nothing as references."""
+    names = [*dict.fromkeys(name for panel in panels for name in panel.lines)]
+    if not names:
+        raise MissingInputError(
+            "gap-cost: needs a result of a protocol besides retrain, got none; add one"
+        )
+    width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
+    columns = 1 if narrow else 3 if len(panels) % 3 == 0 else min(2, len(panels))
+    grid = setting_panels(
+        figure,
+        [panel.title for panel in panels],
+        columns=columns,
+        size=(width, scale_length_to_font(3.2 if len(panels) == 1 else 2.5)),
+    )
+    styles = method_styles([*names, "retrain"])
+    for k, (axes, panel) in enumerate(zip(grid, panels, strict=True)):
+        _draw_panel(axes, panel, styles)
+        if k % columns == 0:
+            axes.set_ylabel(escape_without_truncating(panel.column.title))
+        if k >= len(panels) - columns:
+            axes.set_xlabel("gradients relative to retrain", fontsize=small_font_size())
+    keys = [
+        Line2D([], [], lw=1, label=escape_without_truncating(name), **marker)
+        for name in (*names, "retrain")
+        for marker in [method_marker(styles[name], "")]
+    ]
+    keys.append(Line2D([], [], label="no unlearning", **_UNTOUCHED))
+    lines = (line for panel in panels for line in panel.lines.values())
+    claims = {point.claim or "none" for line in lines for point in line}
+    legend_below(figure, [*keys, *guarantee_keys({*claims, "exact"})])
+    keep_rows(figure, lambda: _frame_rows(panels))
+
+
+def _draw_panel(
+    axes: Axes, panel: CostPanel, styles: Mapping[str, MethodStyle]
+) -> None:
+    for name, line in panel.lines.items():
+        costs = [max(point.cost, _CHEAPEST) for point in line]
+        values = [point.value for point in line]
+        onward = panel.budgets and costs[-1] < 1  # up to the cost of retraining
+        axes.plot(
+            costs + [1.0] * onward,
+            values + values[-1:] * onward,
+            color=styles[name].colour,
+            linewidth=1,
+            drawstyle="steps-post" if panel.budgets else "default",
+        )
+        for cost, point in zip(costs, line, strict=True):
+            marker = method_marker(styles[name], point.claim or "none")
+            axes.plot(cost, point.value, zorder=3, clip_on=False, **marker)
+    if math.isfinite(panel.untouched):
+        axes.axhline(panel.untouched, **_UNTOUCHED)
+    marker = method_marker(styles["retrain"], "exact")
+    axes.plot(1.0, panel.retrained, zorder=4, clip_on=False, **marker)
+    axes.set_xscale("log")
+    axes.autoscale(axis="x")
+    log_axis(axes, "x", percent)
+    if panel.column.metric.endswith("gap") and panel.column.unit == "fraction":
+        values = [point.value for line in panel.lines.values() for point in line]
+        top = 1.25 * max(v for v in (_LINEAR, panel.untouched, *values) if v >= 0)
+        axes.set_yscale("symlog", linthresh=_LINEAR, linscale=0.5)
+        ticks = (0, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1)
+        axes.set_yticks([tick for tick in ticks if tick <= top])
+        axes.set_yticks([], minor=True)
+        axes.set_ylim(0, top)
+    if panel.column.unit == "fraction":
+        axes.yaxis.set_major_formatter(lambda value, _: percent(value))
+    axes.grid(True)
+
+
+def _frame_rows(panels: Sequence[CostPanel]) -> Rows:
+    for panel in panels:
+        references = {
+            "before": [(0.0, panel.untouched, "")],
+            "retrain": [(1.0, panel.retrained, "exact")],
+        }
+        for name, line in {**references, **panel.lines}.items():
+            for cost, value, claim in line:
+                yield {
+                    "setting": panel.title,
+                    "method": name,
+                    "cost": cost,
+                    panel.column.metric: value,
+                    "claim": claim,
+                }

@@ -1,0 +1,90 @@
+"""Figure data: each protocol's gap to retraining against its gradients."""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, COSTS, Column
+from dfl_unlearn.reporting.results.figure_data.method_styles import method_of
+from dfl_unlearn.reporting.results.figure_data.sweep_comparison import selected_blocks
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+
+
+class CostPoint(NamedTuple):
+    """A result; ``cost`` is its gradients as a fraction of retraining's."""
+
+    cost: float
+    value: float
+    claim: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class CostPanel:
+    """The results of one setting.
+
+    Attributes:
+        title: The setting.
+        column: The metric.
+        lines: Each protocol's results, from the cheapest.
+        untouched: The metric without unlearning; NaN if it has none.
+        retrained: That of ``retrain``.
+        budgets: Whether each result stands for all budgets up to the next one.
+    """
+
+    title: str
+    column: Column
+    lines: Mapping[str, Sequence[CostPoint]]
+    untouched: float
+    retrained: float
+    budgets: bool = False
+
+
+def best_at_each_cost(
+    points: Iterable[CostPoint], *, higher: bool = False
+) -> list[CostPoint]:
+    """Return the points that are better than every cheaper one, from the cheapest."""
+    sign, best = -1 if higher else 1, list[CostPoint]()
+    for point in sorted(points, key=lambda one: (one.cost, sign * one.value)):
+        if not best or sign * point.value < sign * best[-1].value:
+            best.append(point)
+    return best
+
+
+def gap_panels(table: BenchmarkTable, where: Where) -> list[CostPanel]:
+    """Return a panel per setting, with all variants of a protocol on one line.
+
+    None is left out, since that would choose among them by their test results.
+
+    Raises:
+        MissingInputError: If a setting lacks the gap, or the protocol ``retrain``.
+    """
+    gradients, panels = COSTS[0].metric, []
+    whole = {block.title: block for block in table.blocks}
+    for block in selected_blocks(table, where):
+        scores = {method_of(r.method): r.scores for r in whole[block.title].rows}
+        retrain = scores.get("retrain", {})
+        if "gap" not in retrain:
+            raise MissingInputError(
+                "gap-cost: needs the gap and the cost of retrain in every setting, got "
+                "none; add 'retrain' to the protocols of a benchmark of a classifier"
+            )
+        lines: dict[str, list[CostPoint]] = {}
+        for row in block.rows:
+            name = method_of(row.method)
+            if row.world == "after" and "gap" in row.scores and name != "retrain":
+                cost = row.scores[gradients] / max(1, retrain[gradients])
+                point = CostPoint(cost, row.scores["gap"], row.claim)
+                lines.setdefault(name, []).append(point)
+        panels.append(
+            CostPanel(
+                title=block.title,
+                column=COLUMNS["gap"],
+                lines={name: sorted(points) for name, points in lines.items()},
+                untouched=scores.get("before", {}).get("gap", math.nan),
+                retrained=retrain["gap"],
+            )
+        )
+    return panels
