@@ -58,10 +58,10 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
-    check_one_model,
+    OneModelBaseline,
 )
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
-from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 _NAME = "certified-removal"
 _NOISE_OVER_L2 = 0.01
@@ -69,7 +69,7 @@ _NOISE_OVER_L2 = 0.01
 
 @baselines.register(_NAME)
 @dataclass(frozen=True, kw_only=True)
-class CertifiedRemoval(HiddenGradient, SupportAttributes):
+class CertifiedRemoval(HiddenGradient, OneModelBaseline):
     """Newton steps with objective perturbation; gives a conditional certificate.
 
     Attributes:
@@ -94,6 +94,7 @@ class CertifiedRemoval(HiddenGradient, SupportAttributes):
     most_steps: int = 30
     noise_std: float | None = None
 
+    _name = _NAME
     supports = ProtocolSupport(
         claim="certified", reads=CORRECTS, serves_local_layers=False
     )
@@ -122,8 +123,7 @@ class CertifiedRemoval(HiddenGradient, SupportAttributes):
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Require a unique minimum and enough privacy budget for the release."""
-        self.check_model(run.model, run.data.num_classes)
-        check_one_model(run, _NAME)
+        super().check(run, request)
         mechanism = self._release(run).mechanism(run.model.size)
         check_privacy_budget(run, request, [mechanism], "joint")
 

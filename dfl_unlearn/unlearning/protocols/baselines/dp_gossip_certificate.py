@@ -85,7 +85,14 @@ def group_privacy_certificate(
         accountant="rdp",
         assumptions=[
             *dp_training_assumptions(trainer, rounds),
-            _group_size_assumption(sizes),
+            Assumption(
+                name="records per owner",
+                value=max(sizes.values()),
+                source="proven",
+                note=f"the maximum over {len(sizes)} owners; the group's privacy loss "
+                "is derived directly, not as m times that of one sample. add_remove of "
+                "these samples equals unlearn with the identity algorithm",
+            ),
             *run.conditions(request, steps=False),
         ],
         observers=("public",),
@@ -179,14 +186,3 @@ def dp_training_assumptions(trainer: DpGossip, rounds: int) -> list[Assumption]:
             "owner '*'",
         ),
     ]
-
-
-def _group_size_assumption(sizes: dict[int, int]) -> Assumption:
-    return Assumption(
-        name="records per owner",
-        value=max(sizes.values()),
-        source="proven",
-        note=f"the maximum over {len(sizes)} owners; the group's privacy loss is "
-        "derived directly, not as m times that of one sample. add_remove of "
-        "these samples equals unlearn with the identity algorithm",
-    )

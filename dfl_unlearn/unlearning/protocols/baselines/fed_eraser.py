@@ -24,9 +24,8 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
+from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
-from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
@@ -37,19 +36,17 @@ from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
     LocalRounds,
-    check_config_replayable,
-    check_updates_replayable,
+    ReplayingBaseline,
     mix_local_models,
     replayed_updates,
     weight_ratios_after_request,
 )
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
-from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @baselines.register("fed-eraser")
 @dataclass(frozen=True, kw_only=True)
-class FedEraser(SupportAttributes):
+class FedEraser(ReplayingBaseline):
     """Retrain without a peer, using calibrated stored updates; no certificate.
 
     Attributes:
@@ -73,11 +70,9 @@ class FedEraser(SupportAttributes):
     calibration: float = 0.5
     recovery_rounds: int = 0
 
-    supports = ProtocolSupport(
-        kinds=frozenset({"peer"}),
-        reads=CORRECTS | {"training record"},
-        needs=frozenset({"initial_state"}),
-        without_requester=True,
+    _name = "fed-eraser"
+    supports = replace(
+        ReplayingBaseline.supports, refuses_statistics="", without_requester=True
     )
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
@@ -95,14 +90,6 @@ class FedEraser(SupportAttributes):
         check_round_counts(every=self.every, at_least=1)
         validate.number(calibration=self.calibration, above=0, at_most=1, error=wrong)
         check_round_counts(recovery_rounds=self.recovery_rounds)
-
-    def check_training(self, config: SimulationConfig) -> None:
-        """Reject training that does not consist of averaged updates."""
-        check_config_replayable(config, "fed-eraser")
-
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Reject a run whose updates cannot be recomputed."""
-        check_updates_replayable(run, "fed-eraser")
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the calibrated updates."""

@@ -27,12 +27,9 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
-from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.context import ProtocolContext
@@ -40,8 +37,8 @@ from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
+    OneModelBaseline,
     check_classifier,
-    check_one_model,
     optimizer_like,
 )
 from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
@@ -63,7 +60,6 @@ from dfl_unlearn.unlearning.requests.recovery_message_log import (
     retain_set_engine_setup,
 )
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
-from dfl_unlearn.unlearning.support import ProtocolSupport
 
 DEFAULT_RATE = 3.0
 """Learning rate relative to training's; chosen by ``experiments/tune_baselines.py``."""
@@ -72,7 +68,7 @@ _NEGLIGIBLE = 1e-6  # relative length below which a direction is rounding error
 
 @baselines.register("fed-osd")
 @dataclass(frozen=True, kw_only=True)
-class FedOsd(RecoveringBaseline):
+class FedOsd(OneModelBaseline, RecoveringBaseline):
     """Unlearn orthogonally to the retain set's updates (FedOSD); no certificate.
 
     Attributes:
@@ -93,7 +89,7 @@ class FedOsd(RecoveringBaseline):
     rounds: int = 10
     learning_rate: float | None = None
 
-    supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
+    _name = "fed-osd"
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -124,11 +120,6 @@ class FedOsd(RecoveringBaseline):
                 f"device: must be 'cpu' for fed-osd, got {config.device!r}; use "
                 "negated-update or fed-quit"
             )
-
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Reject regression, and peers that cannot all adopt the same model."""
-        self.check_model(run.model, run.data.num_classes)
-        check_one_model(run, "fed-osd")
 
     def _step(self, peers: ProtocolContext) -> StepResult:
         run, owners, local = peers.run, ForgetSetOwners(peers), peers.run.config.local

@@ -20,17 +20,14 @@ from torch.nn.functional import kl_div
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.run_events import CORRECTS
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
+    OneModelBaseline,
     check_classifier,
-    check_one_model,
 )
 from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     RecoveringBaseline,
@@ -38,14 +35,13 @@ from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
 )
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.support import ProtocolSupport
 
 _LEAST_SCALE = 1e-8  # a model of zeros still needs a positive rate
 
 
 @baselines.register("fed-quit")
 @dataclass(frozen=True, kw_only=True)
-class FedQuit(RecoveringBaseline):
+class FedQuit(OneModelBaseline, RecoveringBaseline):
     """Distil a teacher without the forget set's labels (FedQUIT); no certificate.
 
     Attributes:
@@ -69,7 +65,7 @@ class FedQuit(RecoveringBaseline):
     reach: float = 1.0
     epochs: int = 1
 
-    supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
+    _name = "fed-quit"
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -87,11 +83,6 @@ class FedQuit(RecoveringBaseline):
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a model without classes."""
         check_classifier(model, num_classes, "fed-quit", "lowers a label's logit")
-
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Reject regression, and peers that cannot all adopt the same model."""
-        self.check_model(run.model, run.data.num_classes)
-        check_one_model(run, "fed-quit")
 
     def _step(self, peers: ProtocolContext) -> StepResult:
         run, owners = peers.run, ForgetSetOwners(peers)

@@ -25,28 +25,23 @@ import torch
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
-    STORED_STEPS,
-    check_config_replayable,
-    check_updates_replayable,
+    ReplayingBaseline,
     mix_local_models,
     replayed_updates,
     weight_ratios_after_request,
 )
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
-from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
 @baselines.register("fed-recovery")
 @dataclass(frozen=True, kw_only=True)
-class FedRecovery(SupportAttributes):
+class FedRecovery(ReplayingBaseline):
     """Subtract a peer's stored residuals and continue training; no certificate.
 
     Attributes:
@@ -64,12 +59,7 @@ class FedRecovery(SupportAttributes):
 
     recovery_rounds: int = 5
 
-    supports = ProtocolSupport(
-        kinds=frozenset({"peer"}),
-        reads=CORRECTS | {"training record"},
-        needs=frozenset({"initial_state"}),
-        refuses_statistics=STORED_STEPS,
-    )
+    _name = "fed-recovery"
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -78,14 +68,6 @@ class FedRecovery(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         check_round_counts(recovery_rounds=self.recovery_rounds)
-
-    def check_training(self, config: SimulationConfig) -> None:
-        """Reject training that does not consist of averaged updates."""
-        check_config_replayable(config, "fed-recovery")
-
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Reject a run whose updates cannot be recomputed."""
-        check_updates_replayable(run, "fed-recovery")
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after subtracting the residuals and recovering."""

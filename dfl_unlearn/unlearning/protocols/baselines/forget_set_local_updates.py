@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from itertools import islice
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -10,12 +11,15 @@ from torch import Tensor
 
 from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, OptimizerKind
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes, run_check
 
 Loss = Callable[[Tensor, TensorBatch], Tensor]
 """Parameters ``(P,)`` and a batch -> the mean loss over the batch."""
@@ -107,13 +111,20 @@ def optimizer_like(local: LocalSteps, rate: float, *, decay: float) -> LocalOpti
     return LocalOptimizer(kind=kind, learning_rate=rate, weight_decay=decay)
 
 
-def check_one_model(run: TrainedRun, name: str) -> None:
-    """Reject a run whose peers cannot all adopt the same model."""
-    if not run.averages_by_weights:
-        raise UnsupportedRequestError(
-            f"run: must average entire models for {name}, got local layers or a model "
-            "with custom averaging; use retrain"
-        )
+class OneModelBaseline(SupportAttributes):
+    """A baseline that gives all peers the same model; errors call it ``_name``."""
+
+    _name: ClassVar[str]
+    supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject an unsuitable model, and peers that cannot all adopt the same one."""
+        run_check(self, "check_model", run.model, run.data.num_classes)
+        if not run.averages_by_weights:
+            raise UnsupportedRequestError(
+                f"run: must average entire models for {self._name}, got local layers "
+                "or a model with custom averaging; use retrain"
+            )
 
 
 def check_classifier(model: FlatModel, num_classes: int, name: str, why: str) -> None:

@@ -18,17 +18,14 @@ References:
 from dataclasses import dataclass
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run_events import CORRECTS
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
     ForgetSetOwners,
-    check_one_model,
+    OneModelBaseline,
     optimizer_like,
 )
 from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
@@ -39,7 +36,6 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
 )
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
-from dfl_unlearn.unlearning.support import ProtocolSupport
 
 DEFAULT_FACTOR = 4.0
 """Kappa in a round of its own; chosen by ``experiments/tune_baselines.py``."""
@@ -47,7 +43,7 @@ DEFAULT_FACTOR = 4.0
 
 @baselines.register("negated-update")
 @dataclass(frozen=True, kw_only=True)
-class NegatedUpdate(RecoveringBaseline):
+class NegatedUpdate(OneModelBaseline, RecoveringBaseline):
     """Subtract a multiple of an update on the forget set (PUF); no certificate.
 
     The epoch uses training's batch size and initial learning rate.
@@ -72,7 +68,7 @@ class NegatedUpdate(RecoveringBaseline):
     factor: float | None = None
     within_round: bool = False
 
-    supports = ProtocolSupport(reads=CORRECTS, serves_local_layers=False)
+    _name = "negated-update"
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -90,10 +86,6 @@ class NegatedUpdate(RecoveringBaseline):
         super().check_training(config)
         if self.within_round:
             check_trainer_resumable(config, "within_round=True")
-
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Reject peers that cannot all adopt the same model."""
-        check_one_model(run, "negated-update")
 
     def _step(self, peers: ProtocolContext) -> StepResult:
         run, owners, local = peers.run, ForgetSetOwners(peers), peers.run.config.local

@@ -25,11 +25,7 @@ import scipy.sparse as sp
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
-from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.run_events import CORRECTS
-from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
@@ -37,12 +33,9 @@ from dfl_unlearn.unlearning.protocols.baselines.recovery_phase import (
     StepResult,
 )
 from dfl_unlearn.unlearning.protocols.baselines.update_history import (
-    STORED_STEPS,
-    check_config_replayable,
-    check_updates_replayable,
+    ReplayingBaseline,
     replayed_updates,
 )
-from dfl_unlearn.unlearning.support import ProtocolSupport
 
 Floats = NDArray[np.float64]
 
@@ -51,7 +44,7 @@ _ROUNDING = 1e-12  # of a row's weights
 
 @baselines.register("pdudt")
 @dataclass(frozen=True, kw_only=True)
-class Pdudt(RecoveringBaseline):
+class Pdudt(ReplayingBaseline, RecoveringBaseline):
     """Subtract a peer's weighted residuals without messages (PDUDT); no certificate.
 
     Attributes:
@@ -68,12 +61,7 @@ class Pdudt(RecoveringBaseline):
         (0, None)
     """
 
-    supports = ProtocolSupport(
-        kinds=frozenset({"peer"}),
-        reads=CORRECTS | {"training record"},
-        needs=frozenset({"initial_state"}),
-        refuses_statistics=STORED_STEPS,
-    )
+    _name = "pdudt"
 
     def why_not(self, kind: str) -> str:
         """Return advice for a request that is not for one whole peer."""
@@ -81,14 +69,6 @@ class Pdudt(RecoveringBaseline):
             "stored updates cannot be split by sample; use negation, negated-update or "
             "retrain"
         )
-
-    def check_training(self, config: SimulationConfig) -> None:
-        """Reject training that does not consist of averaged updates."""
-        check_config_replayable(config, "pdudt")
-
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Reject a run whose updates cannot be recomputed."""
-        check_updates_replayable(run, "pdudt")
 
     def _step(self, peers: ProtocolContext) -> StepResult:
         run, peer = peers.run, peers.request.requester

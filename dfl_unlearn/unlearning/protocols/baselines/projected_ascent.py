@@ -34,18 +34,18 @@ from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
+    OneModelBaseline,
     check_classifier,
-    check_one_model,
 )
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
-from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
+from dfl_unlearn.unlearning.support import ProtocolSupport
 
 _UNTRAINED = 10
 
 
 @baselines.register("projected-ascent")
 @dataclass(frozen=True, kw_only=True)
-class ProjectedAscent(SupportAttributes):
+class ProjectedAscent(OneModelBaseline):
     """Maximize a peer's loss within a ball around the others' model; no certificate.
 
     Attributes:
@@ -71,6 +71,7 @@ class ProjectedAscent(SupportAttributes):
     batch_size: int = 64
     recovery_rounds: int = 1
 
+    _name = "projected-ascent"
     supports = ProtocolSupport(
         kinds=frozenset({"peer"}), reads=CORRECTS, serves_local_layers=False
     )
@@ -102,11 +103,6 @@ class ProjectedAscent(SupportAttributes):
                 "trainer: must be able to resume from a state for projected-ascent, "
                 f"got {type(config.trainer).__name__}"
             )
-
-    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Reject regression, and peers that cannot all adopt the same model."""
-        self.check_model(run.model, run.data.num_classes)
-        check_one_model(run, "projected-ascent")
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the ascent and the recovery rounds."""

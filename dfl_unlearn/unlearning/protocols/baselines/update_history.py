@@ -8,12 +8,14 @@ gradients.
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import ClassVar
 
 import numpy as np
 import scipy.sparse as sp
 import torch
 from torch import Tensor
 
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
 from dfl_unlearn.engine.rounds.local_training import (
@@ -22,6 +24,7 @@ from dfl_unlearn.engine.rounds.local_training import (
     peer_objective_weights,
 )
 from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
+from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
 from dfl_unlearn.engine.trainers.client_sampling import ClientSampling
@@ -33,9 +36,8 @@ from dfl_unlearn.engine.trainers.dsgd_assumptions import (
 )
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.tracing.state_reconstruction import Replay
+from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
-STORED_STEPS = "takes stored updates for sums of gradients, and adds noise to them"
-"""Why these updates cannot correct running statistics."""
 _HARMLESS: tuple[Gap, ...] = ("steps", "rounding", "augmentation", "updates")
 
 
@@ -103,7 +105,7 @@ def _harmless(config: SimulationConfig) -> tuple[Gap, ...]:
 def check_config_replayable(
     config: SimulationConfig, name: str, why: str = "replays its updates"
 ) -> None:
-    """Apply the part of ``check_updates_replayable`` that needs only the config."""
+    """Reject training that does not consist of averaged updates."""
     for gap, deviation in deviations_from_dsgd(config).items():
         if gap not in _harmless(config):
             raise UnsupportedRequestError(
@@ -111,18 +113,36 @@ def check_config_replayable(
             )
 
 
-def check_updates_replayable(run: TrainedRun, name: str) -> None:
-    """Require a state that equals the initial parameters plus averaged updates."""
-    why = why_dsgd_theory_fails(run, despite=_harmless(run.config))
-    if run.config.device != "cpu":
-        why = f"device={run.config.device!r}"
-    if why:
-        raise UnsupportedRequestError(
-            f"run: must be trained by d-sgd on a CPU for {name}, which replays its "
-            f"updates, got one trained with {why}; use retrain or fine-tune"
-        )
-    if run.carried_out:
-        raise UnsupportedRequestError(
-            f"run: must be unchanged since training for {name}, got one that request "
-            f"{run.carried_out[-1].request_id} has changed; use retrain or fine-tune"
-        )
+class ReplayingBaseline(SupportAttributes):
+    """A baseline that forgets a peer from stored updates; errors call it ``_name``."""
+
+    _name: ClassVar[str]
+    supports = ProtocolSupport(
+        kinds=frozenset({"peer"}),
+        reads=CORRECTS | {"training record"},
+        needs=frozenset({"initial_state"}),
+        refuses_statistics="takes stored updates for sums of gradients, and adds noise "
+        "to them",
+    )
+
+    def check_training(self, config: SimulationConfig) -> None:
+        """Reject training that does not consist of averaged updates."""
+        check_config_replayable(config, self._name)
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Require a state that equals the initial parameters plus averaged updates."""
+        name = self._name
+        why = why_dsgd_theory_fails(run, despite=_harmless(run.config))
+        if run.config.device != "cpu":
+            why = f"device={run.config.device!r}"
+        if why:
+            raise UnsupportedRequestError(
+                f"run: must be trained by d-sgd on a CPU for {name}, which replays its "
+                f"updates, got one trained with {why}; use retrain or fine-tune"
+            )
+        if run.carried_out:
+            raise UnsupportedRequestError(
+                f"run: must be unchanged since training for {name}, got one that "
+                f"request {run.carried_out[-1].request_id} has changed; use retrain or "
+                "fine-tune"
+            )
