@@ -41,7 +41,7 @@ from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     deviations_from_dsgd,
     why_dsgd_theory_fails,
 )
-from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.tracing.batch_derivatives import BatchLoss
 
 _CHUNK_PEERS = 16
@@ -91,16 +91,6 @@ def check_is_dsgd(config: SimulationConfig, rule: str) -> None:
         )
 
 
-def check_fixed_point_applies(run: TrainedRun) -> None:
-    """Reject runs to which the fixed-point analysis does not apply."""
-    found = fixed_point_violations(run)
-    if found:
-        raise UnsupportedRequestError(
-            "target: must not be 'dsgd_fixed_point' for this run, got a training whose "
-            f"{', '.join(found)} {SETTINGS}; use target='consensus'"
-        )
-
-
 class FixedPointEquation:
     """The fixed-point equation R(X) = 0 of a run's training on a dataset.
 
@@ -110,7 +100,11 @@ class FixedPointEquation:
 
     def __init__(self, run: TrainedRun, data: PeerData | None = None) -> None:
         """Set up the equation on ``data``, by default the run's own data."""
-        check_fixed_point_applies(run)
+        if violations := fixed_point_violations(run):
+            raise UnsupportedRequestError(
+                "target: must not be 'dsgd_fixed_point' for this run, got a training "
+                f"whose {', '.join(violations)} {SETTINGS}; use target='consensus'"
+            )
         self._run = run
         self._data = run.data if data is None else data
         local = run.config.local
@@ -145,19 +139,6 @@ class FixedPointEquation:
         return self._laplacian(vector) + self.rate * self._gradient_or_hvp(
             state.double(), vector
         )
-
-    def distance_bound(self, state: Tensor, rounds: int = 0) -> float:
-        """Bound the Frobenius distance to the fixed point after ``rounds`` rounds."""
-        bound = float(self.residual(state).norm()) / self.contraction
-        if rounds == 0:
-            return bound
-        if not self.factor < 1:
-            raise InvalidArgumentError(
-                f"rounds: must be 0 where training does not contract, got {rounds} "
-                f"with a factor of {self.factor:.6g}; lower learning_rate to at most "
-                "(1 + smallest eigenvalue of W) / (smoothness + strong convexity)"
-            )
-        return self.factor**rounds * bound
 
     def _laplacian(self, x: Tensor) -> Tensor:
         return x - torch.from_numpy(self._run.topology.weights @ x.numpy())

@@ -67,11 +67,8 @@ class GradientRemoval:
     def norm(self, model: FlatModel, data: PeerData, theta: Tensor) -> float:
         """Return ``|r(theta)|`` in float64, reading only the owners' samples."""
         theta = theta.double()
-        decay = -(self.kappa - 1) * model.l2 * theta
-        vector = decay + self._weighted_gradient_sum(
-            model, data, theta, self.coefficients
-        )
-        return float(torch.linalg.vector_norm(vector))
+        data_term = self._weighted_gradient_sum(model, data, theta, self.coefficients)
+        return float(torch.linalg.vector_norm(self.decay(model, theta) + data_term))
 
     def local_norm_bound(
         self, model: FlatModel, data: PeerData, theta: Tensor
@@ -90,10 +87,9 @@ class GradientRemoval:
         theta = theta.double()
         total = np.abs(self.coefficients).sum()
         room = 0.0
-        for owner in owners:
+        for owner, part in self.owner_parts(model, data, theta).items():
             mine = np.where(data.owner == owner, self.coefficients, 0.0)
-            taken = self._weighted_gradient_sum(model, data, theta, mine)
-            length = float(torch.linalg.vector_norm(taken))
+            length = float(torch.linalg.vector_norm(part))
             room = max(room, length * float(total / np.abs(mine).sum()))
         return room + (self.kappa - 1) * model.l2 * float(theta.norm())
 

@@ -19,7 +19,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
-from dfl_unlearn.errors import InvalidPrivacyParameterError, ResidualExceedsCapError
+from dfl_unlearn.errors import ResidualExceedsCapError
+from dfl_unlearn.unlearning.hyperparameter_checks import check_epsilon_and_delta
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,9 +37,7 @@ class HiddenGradient:
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
-        wrong = InvalidPrivacyParameterError
-        validate.number(epsilon=self.epsilon, above=0, error=wrong)
-        validate.number(delta=self.delta, above=0, below=1, error=wrong)
+        check_epsilon_and_delta(self.epsilon, self.delta)
         validate.integer(most_steps=self.most_steps, at_least=1)
 
     def cap(self, noise_std: float) -> float:

@@ -58,13 +58,8 @@ def log_cost_without_training(
 
     first, solving = 0 if state is None else state.round, 0
     if is_closed_form(config, first):
-        solving = round(
-            float(
-                log_closed_form_round(setup)
-                .log.sample_gradients_per_peer(len(each))
-                .sum()
-            )
-        )
+        work = log_closed_form_round(setup).log.sample_gradients_per_peer(len(each))
+        solving = round(float(work.sum()))
         log_closed_form_round(setup, transport)
         first, rounds = 1, rounds - 1
     for t in range(first, first + rounds):

@@ -13,7 +13,7 @@ from dfl_unlearn import load_topology
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import continue_training, simulate
@@ -27,6 +27,7 @@ from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
+from dfl_unlearn.unlearning.protocols.fine_tune import DescentBounds
 
 FULL = [
     [-0.0966602515, -0.2996974989],
@@ -120,10 +121,10 @@ def test_descent_to_delete_has_the_known_distance_and_bound(
     trained, rounds, true, bound
 ):
     data, equation = trained.data.without(REQUEST), kept(trained)
-    found = equation.distance_bound(trained.state.params, rounds)
-    np.testing.assert_allclose(found, bound, atol=5e-9)
     start = PeerState(params=trained.state.params, round=trained.state.round)
     state, _ = continue_training(trained, data, start, rounds)
+    descent = DescentBounds.of(equation, start, state, rounds)
+    np.testing.assert_allclose(descent.predicted, bound, atol=5e-9)
     rest = newton_solve_fixed_point(
         equation, state.params, target=1e-16, tolerance=1e-16
     )
@@ -167,11 +168,9 @@ def test_the_bounds_are_never_below_the_true_distance(
     start = PeerState(params=run.state.params, round=10)
     state, _ = continue_training(run, left, start, rounds)
     distance = float((state.params - path.state).norm())
-    assert distance <= equation.distance_bound(state.params) + 1e-9
-    try:
-        assert distance <= equation.distance_bound(run.state.params, rounds) + 1e-9
-    except InvalidArgumentError as error:
-        assert "learning_rate" in str(error)  # noqa: PT017
+    descent = DescentBounds.of(equation, start, state, rounds)
+    assert distance <= descent.distance + 1e-9
+    assert equation.factor >= 1 or distance <= descent.predicted + 1e-9
     # What one round changes is the residual.
     moved, _ = continue_training(run, left, start, 1)
     np.testing.assert_allclose(

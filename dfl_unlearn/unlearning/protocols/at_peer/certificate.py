@@ -52,12 +52,8 @@ def certificate_in_network(
         request_id=request.request_id,
         group_size=claim.group_size,
         scope=claim.scope,
-        epsilon=_max_if_all_known(
-            _proven_or_nominal_value(c.epsilon, c.nominal_epsilon) for c in claims
-        ),
-        delta=_max_if_all_known(
-            _proven_or_nominal_value(c.delta, c.nominal_delta) for c in claims
-        ),
+        epsilon=_largest((c.epsilon, c.nominal_epsilon) for c in claims),
+        delta=_largest((c.delta, c.nominal_delta) for c in claims),
         sensitivity=claim.sensitivity,
         bound=claim.bound,
         noise_std=claim.noise_std,
@@ -71,14 +67,8 @@ def certificate_in_network(
     )
 
 
-def _proven_or_nominal_value(
-    known: float | None, nominal: float | None
-) -> float | None:
-    return nominal if known is None else known
-
-
-def _max_if_all_known(values: Iterable[float | None]) -> float | None:
-    """Return the maximum, or None if any value is None."""
-    found = list(values)
-    known = [value for value in found if value is not None]
-    return max(known) if len(known) == len(found) else None
+def _largest(pairs: Iterable[tuple[float | None, float | None]]) -> float | None:
+    """Return the largest proven, or else nominal, value; None if a pair has neither."""
+    values = [nominal if proven is None else proven for proven, nominal in pairs]
+    stated = [value for value in values if value is not None]
+    return max(stated) if len(stated) == len(values) else None

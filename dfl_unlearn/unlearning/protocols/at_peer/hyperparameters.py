@@ -1,7 +1,7 @@
 """Hyperparameters of ``at-peer`` and the validation common to all variants."""
 
 from dataclasses import dataclass, field
-from typing import Literal, get_args
+from typing import Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
@@ -11,6 +11,7 @@ from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.hyperparameter_checks import check_choices
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.single_model.interface import (
@@ -80,23 +81,16 @@ class AtPeerFields(UnlearningProtocol):
                     "use dfl_unlearn.graph.forget"
                 )
         methods.name_of(self.method)
-        validate.one_of(get_args(Reentry), reentry=self.reentry)
+        check_choices(self, AtPeerFields)
+        gossips = self.reentry in ("scaled", "maintain")
         validate.integer(
             gossip_rounds=self.gossip_rounds,
-            at_least=1 if self.reentry in ("scaled", "maintain") else 0,
+            at_least=1 if gossips else 0,
             at_most=MAX_ROUNDS,
             error=wrong,
-            why=f"reentry={self.reentry!r} requires gossip rounds"
-            if self.reentry in ("scaled", "maintain")
-            else "",
+            why=f"reentry={self.reentry!r} requires gossip rounds" if gossips else "",
         )
-        validate.one_of(("mix", "train"), gossip_after=self.gossip_after)
         validate.of_type(Budget, budget=self.budget)
-        validate.one_of(
-            get_args(InfluenceWeights), influence_weights=self.influence_weights
-        )
-        validate.one_of(get_args(Dissemination), dissemination=self.dissemination)
-        validate.of_type(bool, share_forget=self.share_forget)
         for name in ("reach", "rewind_rounds"):
             if getattr(self, name) is not None:
                 validate.integer(at_least=1, error=wrong, **{name: getattr(self, name)})

@@ -80,13 +80,10 @@ class AllPeersVariant(RequesterVariant):
 
     def propagate_result(self, start: CorrectedState) -> None:
         """Run the method at the other peers."""
-        method, tasks = (
-            self.neighbours_method,
-            self._tasks(start.peers.run, start.peers.request),
-        )
+        peers, method = start.peers, self.neighbours_method
         results = {
-            peer: run_local_method(method, task, start.peers.rng)
-            for peer, task in tasks.items()
+            peer: run_local_method(method, task, peers.rng)
+            for peer, task in self._tasks(peers.run, peers.request).items()
         }
         start.take(results)
 

@@ -7,7 +7,6 @@ of the original training. Momentum and gradient trackers are reset, because they
 on the forget set.
 """
 
-from collections.abc import Mapping
 from typing import get_args
 
 import numpy as np
@@ -75,7 +74,31 @@ class RewindNetworkVariant(RequesterVariant):
 
     def check_fields(self) -> None:
         """Reject contradictory hyperparameters."""
-        _check_fields(self.protocol)
+        protocol, method = self.protocol, self.protocol.method
+        if not isinstance(method, Original | R2d):
+            raise InvalidHyperparameterError(
+                "method: must be r2d, or original for no noise, with "
+                f"reentry='rewind_network', got {methods.name_of(method)}, which would "
+                "not run; use another reentry"
+            )
+        supported = ("checkpoint", "tight")
+        if isinstance(method, R2d) and (method.start, method.bound) != supported:
+            raise InvalidHyperparameterError(
+                "method: must have start='checkpoint' and bound='tight' with "
+                f"reentry='rewind_network', got {method.start!r} and {method.bound!r}; "
+                "a network has recorded states only, and no published bound"
+            )
+        if protocol.gossip_rounds:
+            raise InvalidHyperparameterError(
+                "gossip_rounds: must be 0 with reentry='rewind_network', got "
+                f"{protocol.gossip_rounds}; the replayed rounds are gossip already"
+            )
+        if protocol.influence_threshold and _method_if_noisy(protocol) is not None:
+            raise InvalidHyperparameterError(
+                "influence_threshold: must be 0 with an epsilon or noise_std, got "
+                f"{protocol.influence_threshold}; no bound is known if some peers do "
+                "not rewind: use epsilon=None"
+            )
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Accept any model, since it is trained as before."""
@@ -96,7 +119,22 @@ class RewindNetworkVariant(RequesterVariant):
                 "reentry: must not be 'rewind_network' for a run that a peer has "
                 "joined, since it trains one fixed network again; use retrain"
             )
-        _check_run(self.protocol, run, request)
+        if request.normalization != "local_mean":
+            raise UnsupportedRequestError(
+                "normalization: must be 'local_mean' for reentry='rewind_network', got "
+                f"{request.normalization!r}; the bound assumes the mean over the "
+                "retain set"
+            )
+        if run.config.private is not None:
+            raise UnsupportedRequestError(
+                "reentry: must not be 'rewind_network' for a run that was trained "
+                "privately, got it; reusing the noise gives no privacy against an "
+                "observer of both runs: use retrain with coupled=False"
+            )
+        start, _ = _rewind_checkpoint(self.protocol, run)
+        asked = _method_if_noisy(self.protocol)
+        if start and asked is not None:
+            a_priori_sensitivity_bound(asked, run, request, run.config.rounds - start)
 
     def unlearn(self, peers: ProtocolContext) -> Outcome:
         """Rewind and retrain without the forget set.
@@ -145,55 +183,6 @@ class RewindNetworkVariant(RequesterVariant):
         )
 
 
-def _check_fields(protocol: AtPeerFields) -> None:
-    method = protocol.method
-    if not isinstance(method, Original | R2d):
-        raise InvalidHyperparameterError(
-            "method: must be r2d, or original for no noise, with "
-            f"reentry='rewind_network', got {methods.name_of(method)}, which would not "
-            "run; use another reentry"
-        )
-    if isinstance(method, R2d) and (method.start, method.bound) != (
-        "checkpoint",
-        "tight",
-    ):
-        raise InvalidHyperparameterError(
-            "method: must have start='checkpoint' and bound='tight' with "
-            f"reentry='rewind_network', got {method.start!r} and {method.bound!r}; a "
-            "network has recorded states only, and no published bound"
-        )
-    if protocol.gossip_rounds:
-        raise InvalidHyperparameterError(
-            "gossip_rounds: must be 0 with reentry='rewind_network', got "
-            f"{protocol.gossip_rounds}; the replayed rounds are gossip already"
-        )
-    if protocol.influence_threshold and _method_if_noisy(protocol) is not None:
-        raise InvalidHyperparameterError(
-            "influence_threshold: must be 0 with an epsilon or noise_std, got "
-            f"{protocol.influence_threshold}; no bound is known if some peers do not "
-            "rewind: use epsilon=None"
-        )
-
-
-def _check_run(protocol: AtPeerFields, run: TrainedRun, request: ForgetRequest) -> None:
-    if request.normalization != "local_mean":
-        raise UnsupportedRequestError(
-            "normalization: must be 'local_mean' for reentry='rewind_network', got "
-            f"{request.normalization!r}; the bound assumes the mean over the retain "
-            "set"
-        )
-    if run.config.private is not None:
-        raise UnsupportedRequestError(
-            "reentry: must not be 'rewind_network' for a run that was trained "
-            "privately, got it; reusing the noise gives no privacy against an "
-            "observer of both runs: use retrain with coupled=False"
-        )
-    start, _ = _rewind_checkpoint(protocol, run)
-    asked = _method_if_noisy(protocol)
-    if start and asked is not None:
-        a_priori_sensitivity_bound(asked, run, request, run.config.rounds - start)
-
-
 def _checkpoint_as_personal_state(params: Tensor, start: int) -> Personal:
     """Return the personal state that lets later requests use the same checkpoint."""
     if start == 0:  # the initial parameters are regenerated from the seed
@@ -226,12 +215,11 @@ def _rewind_checkpoint(protocol: AtPeerFields, run: TrainedRun) -> tuple[int, Te
     """
     last = run.config.rounds - _requested_rewind_rounds(protocol, run)
     checkpoints = {} if run.record is None else dict(run.record.checkpoints)
-    if run.record is None and all(START in own for own in _personal_by_peer(run)):
-        rounds = {int(own[ROUND]) for own in _personal_by_peer(run)}
+    personal = [run.personal.get(peer, {}) for peer in range(run.topology.n)]
+    if run.record is None and all(START in own for own in personal):
+        rounds = {int(own[ROUND]) for own in personal}
         if len(rounds) == 1:
-            checkpoints[rounds.pop()] = torch.stack(
-                [own[START] for own in _personal_by_peer(run)]
-            )
+            checkpoints[rounds.pop()] = torch.stack([own[START] for own in personal])
     elif last > 0 and run.record is None:
         raise MissingRecordError(
             "record: must hold checkpoints for reentry='rewind_network' with fewer "
@@ -247,10 +235,6 @@ def _rewind_checkpoint(protocol: AtPeerFields, run: TrainedRun) -> tuple[int, Te
     if early:
         return max(early), checkpoints[max(early)].to(run.state.params)
     return 0, initial_state(run.model, run.topology.n, run.config, run.rng).params
-
-
-def _personal_by_peer(run: TrainedRun) -> list[Mapping[str, Tensor]]:
-    return [run.personal.get(peer, {}) for peer in range(run.topology.n)]
 
 
 def _barely_influenced_peer_mask(
