@@ -156,7 +156,7 @@ def document(title: str, body: Html, *, scripts: Sequence[str] = ()) -> str:
     """
     drawn = _CHART in body
     plotly = [_plotly_source()] if drawn else []
-    sources = [*plotly, _read_asset("page.js"), *scripts]
+    sources = [*plotly, read_asset("page.js"), *scripts]
     sources = [source.replace("\r\n", "\n") for source in sources]
     if drawn:
         body = h.join(h.tag("noscript", h.tag("p", _NO_SCRIPT, class_="soft")), body)
@@ -166,9 +166,9 @@ def document(title: str, body: Html, *, scripts: Sequence[str] = ()) -> str:
 def _fill_template(title: str, body: Html, sources: Sequence[str]) -> str:
     hashes = " ".join(f"'sha256-{_hash(source)}'" for source in sources)
     contents = _table_of_contents(body)
-    return Template(_read_asset("page.html")).substitute(
+    return Template(read_asset("page.html")).substitute(
         title=h.as_html(title),
-        style=_read_asset("page.css"),
+        style=read_asset("page.css"),
         hashes=hashes or "'none'",
         contents=contents,
         listed="yes" if contents else "no",
@@ -195,7 +195,8 @@ _NO_SCRIPT = (
 
 
 @cache
-def _read_asset(name: str) -> str:
+def read_asset(name: str) -> str:
+    """Return a script, style sheet or template of this package."""
     return files("dfl_unlearn.reporting.html").joinpath(name).read_text("utf-8")
 
 
@@ -205,7 +206,7 @@ def _plotly_source() -> str:
     Browsers compile that form immediately. Arrow functions are pre-parsed and then
     parsed again when called, which delays the first figure by a third.
     """
-    source = _read_asset("plotly/plotly-cartesian.min.js").replace("\r\n", "\n")
+    source = read_asset("plotly/plotly-cartesian.min.js").replace("\r\n", "\n")
     for arrow, plain in (
         ("this, () => {\n", "this, (function () {\n"),
         ("var Plotly=(()=>{", "var Plotly=(function(){"),

@@ -1,7 +1,5 @@
 """HTML report of a decentralized Flower app: its metrics, and influence by hop."""
 
-from importlib.resources import files
-
 import numpy as np
 
 from dfl_unlearn import __version__
@@ -13,6 +11,7 @@ from dfl_unlearn.reporting.html.document import (
     chart_row,
     document,
     escape_for_plotly,
+    read_asset,
 )
 from dfl_unlearn.reporting.html.plotly_traces import axis, curve, marker_trace
 from dfl_unlearn.reporting.html.runs import influence_charts
@@ -66,8 +65,7 @@ def app_page(view: AppView) -> str:
         h.tag("footer", f"Written by dfl_unlearn {__version__}."),
         between="\n",
     )
-    here = files("dfl_unlearn.reporting.html")
-    scripts = [(here / name).read_text("utf-8") for name in ("peer.js", "network.js")]
+    scripts = [read_asset("peer.js"), read_asset("network.js")]
     return document(f"dfl_unlearn: {view.name}", body, scripts=scripts)
 
 

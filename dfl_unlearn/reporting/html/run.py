@@ -1,11 +1,10 @@
 """HTML report of a run, assembled from its sections."""
 
 from collections.abc import Iterable
-from importlib.resources import files
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn.reporting.html import text_formatting as wording
-from dfl_unlearn.reporting.html.document import document
+from dfl_unlearn.reporting.html.document import document, read_asset
 from dfl_unlearn.reporting.html.recovery import recovery_section
 from dfl_unlearn.reporting.html.runs import (
     certificates,
@@ -55,8 +54,5 @@ def run_page(
     return document(
         f"dfl_unlearn: {wording.run_name(view)}",
         h.join(*sections, between="\n"),
-        scripts=[
-            files("dfl_unlearn.reporting.html").joinpath(name).read_text("utf-8")
-            for name in ("peer.js", "network.js")
-        ],
+        scripts=[read_asset("peer.js"), read_asset("network.js")],
     )

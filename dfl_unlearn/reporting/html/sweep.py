@@ -8,7 +8,6 @@ looks like a certified one.
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from dfl_unlearn._core.files.config_file import format_toml_value, to_toml
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.accounting.certificate import certificate_limitations
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
-from dfl_unlearn.reporting.html.document import chart, document
+from dfl_unlearn.reporting.html.document import chart, document, read_asset
 from dfl_unlearn.reporting.html.glossary import PRIVACY, describe_metric, glossary_for
 from dfl_unlearn.reporting.html.recovery import recovery_section
 from dfl_unlearn.reporting.html.sweeps.explorer import Explorer, build_explorer
@@ -105,7 +104,7 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     room = MOST_BYTES - len(before) - len(cases) - len(meanings)
     numbers = h.section("All results", summary_table(sweep, room=room), meanings)
     body = h.join(before, numbers, cases, _limitations_section(sweep), between="\n")
-    script = files("dfl_unlearn.reporting.html").joinpath("sweep.js").read_text("utf-8")
+    script = read_asset("sweep.js")
     return document(f"dfl_unlearn: sweep {view.name}", body, scripts=(script,))
 
 

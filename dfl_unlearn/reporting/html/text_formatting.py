@@ -6,10 +6,8 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import SEES, Certificate
-from dfl_unlearn.data.request_description import describe_class, describe_peers
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.unlearning.contracts import Outcome
 
 SCOPES: dict[str, str] = dict(SEES.items())
 """The adversary that a guarantee holds against, by scope."""
@@ -45,28 +43,6 @@ def format_difference(value: float, unit: str) -> str:
     return f"{value:+.4g}"
 
 
-def describe_owners(outcome: Outcome) -> str:
-    """Describe the forget set's owners: see ``describe_peers``."""
-    peers = outcome.request.peers
-    if not peers:
-        return "no peer"
-    return describe_peers(peers, outcome.run.topology.labels)
-
-
-def describe_forget_set(outcome: Outcome) -> str:
-    """Describe the forget set in a few words."""
-    request = outcome.request
-    if request.kind == "class":
-        return (
-            f"{describe_class(request, outcome.run.data)} at {describe_owners(outcome)}"
-        )
-    return (
-        f"all data of {describe_owners(outcome)}"
-        if request.kind == "peer"
-        else (f"selected samples of {describe_owners(outcome)}")
-    )
-
-
 def abbreviate_names(names: Sequence[str]) -> str:
     """Join names; more than three are abbreviated to first, last and count."""
     if len(names) <= 3:
@@ -77,11 +53,6 @@ def abbreviate_names(names: Sequence[str]) -> str:
 def as_sentence(words: str) -> str:
     """Capitalize the text and end it with a full stop."""
     return f"{words[:1].upper()}{words[1:].removesuffix('.')}."
-
-
-def certificate_subheading(text: str) -> Html:
-    """Return a subheading for use inside a certificate."""
-    return h.tag("p", h.tag("strong", text))
 
 
 def run_name(view: ResultsView) -> str:

@@ -1,5 +1,6 @@
 """Report sections on certificates and their assumptions, audits, and limitations."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from textwrap import shorten
 from typing import Any
@@ -278,11 +279,7 @@ def _certificate_details(certificate: Certificate) -> list[object]:
     if certificate.pending_peers:
         facts.append(("Not corrected", ", ".join(map(str, certificate.pending_peers))))
     parts: list[object] = [h.description_list(facts)] if facts else []
-    if certificate.reasons:
-        parts += [
-            wording.certificate_subheading("Reasons for this status"),
-            h.bullet_list(certificate.reasons),
-        ]
+    parts += _titled_list("Reasons for this status", certificate.reasons)
     if certificate.assumptions:
         parts.append(
             h.table(
@@ -291,17 +288,12 @@ def _certificate_details(certificate: Certificate) -> list[object]:
                 [_assumption_cells(a) for a in certificate.assumptions],
             )
         )
-    if certificate.exposure:
-        parts += [
-            wording.certificate_subheading("Remaining exposure"),
-            h.bullet_list(certificate.exposure),
-        ]
-    if certificate.notes:
-        parts += [
-            wording.certificate_subheading("Notes"),
-            h.bullet_list(certificate.notes),
-        ]
-    return parts
+    parts += _titled_list("Remaining exposure", certificate.exposure)
+    return parts + _titled_list("Notes", certificate.notes)
+
+
+def _titled_list(title: str, lines: Sequence[str]) -> list[object]:
+    return [h.tag("p", h.tag("strong", title)), h.bullet_list(lines)] if lines else []
 
 
 def _assumption_cells(a: Assumption) -> tuple[object, ...]:

@@ -3,6 +3,7 @@
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.request_description import describe_class, describe_peers
 from dfl_unlearn.evaluation.tables.metric_table import Summary
 from dfl_unlearn.reporting.html import glossary, text_formatting
 from dfl_unlearn.reporting.results.run_view import ResultsView
@@ -19,12 +20,7 @@ def request_section(view: ResultsView) -> Html:
     if not view.outcomes:
         return Html()
     parts = []
-    shown = set()
-    for outcome in view.outcomes:
-        request = outcome.request
-        if request in shown:
-            continue
-        shown.add(request)
+    for request in dict.fromkeys(outcome.request for outcome in view.outcomes):
         if request.is_nothing:
             why = "Only held-out records" if request.test_items else "No request"
             parts.append(h.tag("p", f"{why}: the models are unchanged."))
@@ -33,7 +29,7 @@ def request_section(view: ResultsView) -> Html:
         owned = int(held[list(request.peers)].sum())
         facts: list[tuple[str, object]] = [
             ("Request", request.request_id),
-            ("Forget", text_formatting.describe_forget_set(outcome)),
+            ("Forget", _describe_forget_set(view, request)),
             (
                 "Samples",
                 f"{size:,} of the {owned:,} stored there ({100 * size / owned:.1f} %)",
@@ -68,6 +64,13 @@ def request_section(view: ResultsView) -> Html:
     return h.section("Forget request", *parts, h.tag("p", f"Protocols: {names}."))
 
 
+def _describe_forget_set(view: ResultsView, request: ForgetRequest) -> str:
+    owners = describe_peers(request.peers, view.run.topology.labels)
+    if request.kind == "class":
+        return f"{describe_class(request, view.run.data)} at {owners}"
+    return f"{'all data' if request.kind == 'peer' else 'selected samples'} of {owners}"
+
+
 def _describe_requester(view: ResultsView, request: ForgetRequest) -> str:
     many, n, who = len(request.peers), view.topology.n, view.called(request.requester)
     if many == 1:
@@ -80,23 +83,15 @@ def before_after_metrics_section(view: ResultsView) -> Html:
     if not view.outcomes:
         return Html()
     head = ("metric", "set", "before", "after", "retrained", "worst peer", "spread", "")
-    tables = [
-        h.table(
-            f"{label}: mean over peers; spread is the standard deviation over peers",
-            head,
-            [
-                _summary_cells(line)
-                for line in table.summary()
-                if not line.metric.startswith(_COSTS)
-            ],
-            frozenset(range(2, 7)),
+    parts = []
+    for label, table in zip(view.labels, view.tables, strict=True):
+        lines = (line for line in table.summary() if not line.metric.startswith(_COSTS))
+        caption = (
+            f"{label}: mean over peers; spread is the standard deviation over peers"
         )
-        for label, table in zip(view.labels, view.tables, strict=True)
-    ]
-    parts = (
-        h.collapsible(f"{label}: before, after, retrained", table, class_="printed")
-        for label, table in zip(view.labels, tables, strict=True)
-    )
+        shown = h.table(caption, head, map(_summary_cells, lines), range(2, 7))
+        summary = f"{label}: before, after, retrained"
+        parts.append(h.collapsible(summary, shown, class_="printed"))
     return h.section("All measurements", *parts)
 
 

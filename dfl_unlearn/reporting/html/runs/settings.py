@@ -1,22 +1,20 @@
 """Report section on the configuration, the environment and the run's digest."""
 
-from collections.abc import Iterable, Mapping
-from typing import Any
-
 import dfl_unlearn
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.setting_labels import flatten_settings
 
 
 def settings_section(view: ResultsView) -> Html:
     """Return configuration, versions and digest."""
     run = view.run
     rows = [
-        (h.tag("code", key), h.tag("code", value))
-        for key, value in _flatten_settings(view.config)
+        (h.tag("code", key), h.tag("code", _format_setting(value)))
+        for key, value in flatten_settings(view.config).items()
     ]
     versions = run.info.get("versions", {"dfl_unlearn": dfl_unlearn.__version__})
     facts = [
@@ -78,16 +76,7 @@ def _format_dict_list(value: object) -> object:
     )
 
 
-def _flatten_settings(
-    settings: Mapping[str, Any], path: str = ""
-) -> Iterable[tuple[str, str]]:
-    """Yield dotted keys and values of nested settings."""
-    for key, value in settings.items():
-        if isinstance(value, Mapping):
-            yield from _flatten_settings(value, f"{path}{key}.")
-        elif isinstance(value, list):
-            yield f"{path}{key}", ", ".join(map(str, value))
-        elif isinstance(value, float):
-            yield f"{path}{key}", f"{value:g}"
-        else:
-            yield f"{path}{key}", str(value)
+def _format_setting(value: object) -> str:
+    if isinstance(value, list):
+        return ", ".join(map(str, value))
+    return f"{value:g}" if isinstance(value, float) else str(value)

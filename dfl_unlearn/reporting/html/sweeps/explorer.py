@@ -61,7 +61,7 @@ def build_explorer(sweep: SweepLines) -> Explorer | None:
         kept.append(kind)
     names = _metric_display_names(kept)
     data = _explorer_data(sweep, {kind: kinds[kind] for kind in kept}, names)
-    start = _default_metric_index(kept)
+    start = next((k for k, kind in enumerate(kept) if kind[0] == "test-accuracy"), 0)
     figure = Chart(
         name="explorer",
         title="Any metric against any axis",
@@ -128,10 +128,6 @@ def _metric_display_names(kinds: Sequence[tuple[str, str, str]]) -> list[str]:
         + (f" on the {over} set" if over and counts[metric] > 1 else "")
         for metric, over, _ in kinds
     ]
-
-
-def _default_metric_index(kinds: Sequence[tuple[str, str, str]]) -> int:
-    return next((k for k, kind in enumerate(kinds) if kind[0] == "test-accuracy"), 0)
 
 
 def _explorer_data(
@@ -206,17 +202,16 @@ def _controls(sweep: SweepLines, names: Sequence[str], start: int) -> Html:
     first = next(
         (k + 2 for k, a in enumerate(sweep.axes) if not chooses_protocol(a)), 0
     )
-    return h.tag(
-        "div",
-        h.tag("span", drop_down_menu("explorer-metric", "Metric", names, start)),
-        h.tag("span", drop_down_menu("explorer-world", "when", _WORLD_WORDS, 1)),
-        h.tag(
-            "span",
-            drop_down_menu("explorer-x", "against", across, first),
-        ),
-        h.tag("span", drop_down_menu("explorer-colour", "coloured by", colours)),
-        class_="controls",
+    return _menu_row(
+        drop_down_menu("explorer-metric", "Metric", names, start),
+        drop_down_menu("explorer-world", "when", _WORLD_WORDS, 1),
+        drop_down_menu("explorer-x", "against", across, first),
+        drop_down_menu("explorer-colour", "coloured by", colours),
     )
+
+
+def _menu_row(*menus: Html) -> Html:
+    return h.tag("div", *(h.tag("span", menu) for menu in menus), class_="controls")
 
 
 def _heat_map(
@@ -242,18 +237,12 @@ def _heat_map(
         hook="sweepHeat",
         caption="Means over seeds. If other axes also vary or a protocol has several "
         "requests, a cell is the mean of its points and shows their number.",
-        controls=h.tag(
-            "div",
-            h.tag("span", drop_down_menu("heat-metric", "Metric", names, start)),
-            h.tag("span", drop_down_menu("heat-world", "when", _WORLD_WORDS, 1)),
-            h.tag("span", drop_down_menu("heat-protocol", "of", protocols)),
-            h.tag(
-                "span", drop_down_menu("heat-x", "across", sweep.axis_names, varied[0])
-            ),
-            h.tag(
-                "span", drop_down_menu("heat-y", "down", sweep.axis_names, varied[1])
-            ),
-            class_="controls",
+        controls=_menu_row(
+            drop_down_menu("heat-metric", "Metric", names, start),
+            drop_down_menu("heat-world", "when", _WORLD_WORDS, 1),
+            drop_down_menu("heat-protocol", "of", protocols),
+            drop_down_menu("heat-x", "across", sweep.axis_names, varied[0]),
+            drop_down_menu("heat-y", "down", sweep.axis_names, varied[1]),
         ),
         below=h.tag("figcaption", "", id="heat-words", aria_live="polite"),
     )

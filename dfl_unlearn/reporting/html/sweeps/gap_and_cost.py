@@ -122,7 +122,7 @@ def _gap_vs_cost_plot(
         ),
     )
     layout |= in_panels(panels) if panels[1:] else {}
-    alt = _alt_text(sweep, list(costs), costs, words)
+    alt = _alt_text(sweep, costs, words)
     return {"name": words, "data": data, "layout": layout, "alt": alt}
 
 
@@ -139,12 +139,10 @@ def _hover_text(sweep: SweepLines, group: Group, cost: float, words: str) -> str
     )
 
 
-def _alt_text(
-    sweep: SweepLines, groups: Sequence[Group], costs: dict[Group, float], words: str
-) -> str:
+def _alt_text(sweep: SweepLines, costs: dict[Group, float], words: str) -> str:
     said = []
-    for protocol in dict.fromkeys(group[1] for group in groups):
-        mine = [group for group in groups if group[1] == protocol]
+    for protocol in dict.fromkeys(group[1] for group in costs):
+        mine = [group for group in costs if group[1] == protocol]
         gaps = [sweep.retraining_gaps[group][0] for group in mine]
         cost = [costs[group] for group in mine]
         said.append(

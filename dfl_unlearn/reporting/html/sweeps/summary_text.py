@@ -116,8 +116,8 @@ def _most_common_epsilon(
     for panel in panels:
         at: dict[float, dict[str, tuple[CombinedGuarantee, SeedStatistics]]] = {}
         for name, epsilon, claim, value in _points_with_positive_epsilon(panel):
-            if claim.status != "exact":
-                at.setdefault(_round_epsilon(epsilon), {})[name] = (claim, value)
+            if claim.status != "exact":  # values that print alike compare equal
+                at.setdefault(round_up(epsilon, 3), {})[name] = (claim, value)
         for epsilon, protocols in at.items():
             if len(protocols) > 1:
                 found.setdefault(epsilon, []).append((panel, protocols))
@@ -128,11 +128,6 @@ def _most_common_epsilon(
         e for e, compared in found.items() if sum(len(p) for _, p in compared) == most
     )
     return epsilon, found[epsilon]
-
-
-def _round_epsilon(epsilon: float) -> float:
-    """Round an epsilon so that values that print alike compare equal."""
-    return round_up(epsilon, 3)
 
 
 def _describe_ranking(epsilon: float, compared: Sequence[_Rivals]) -> tuple[str, ...]:
@@ -164,22 +159,21 @@ def _describe_ranking(epsilon: float, compared: Sequence[_Rivals]) -> tuple[str,
         f"{others}{_retrained_suffix(panel, winner)}."
     )
     settings = len(compared)
+    among = "" if settings == 1 else f" in each of {settings} settings"
     if any(v.spread is None for _, of in compared for _, v in of.values()):
         verdict = (
             "Some values come from a single seed, so their variation is unknown and "
             "no protocol is called better."
         )
     elif everywhere and all(clear):
-        among = "" if settings == 1 else f" in each of {settings} settings"
         verdict = (
             f"{winner} is the most accurate protocol with a guarantee{among}, by more "
             "than the sum of the standard deviations over seeds."
         )
     elif everywhere:
-        here = "" if settings == 1 else f" in each of {settings} settings"
         close = "" if settings == 1 else f" in {clear.count(False)} of them"
         verdict = (
-            f"{winner} is ahead{here}, but{close} not by more than the standard "
+            f"{winner} is ahead{among}, but{close} not by more than the standard "
             "deviations over seeds, so no protocol is called better."
         )
     else:

@@ -101,7 +101,9 @@ def _render_summary(
     )
     numbers = [*range(first, first + 6), len(head) - 1]
     table = _filterable("summary-table", h.table("", head, rows, numbers))
-    return h.join(words, _collapse_if_long(f"{len(rows):,} rows", table, len(rows)))
+    if len(rows) > OPEN:
+        table = h.collapsible(f"Show {len(rows):,} rows", table)
+    return h.join(words, table)
 
 
 def cases_table(sweep: SweepLines, page_folder: Path | None) -> Html:
@@ -164,26 +166,19 @@ def failures_table(sweep: SweepLines) -> Html:
 
 def rejected_requests_table(sweep: SweepLines) -> Html:
     """Return the rejected requests with their reasons; empty if there are none."""
-    counts: Counter[tuple[str, str, str]] = Counter()
-    for case in sweep.view.cases:
-        for refused in case.refused:
-            counts[
-                refused.protocol, refused.error, _truncate_message(refused.message)
-            ] += 1
-    if not counts:
+    grouped: dict[tuple[str, str], Counter[str]] = {}
+    for refused in (each for case in sweep.view.cases for each in case.refused):
+        messages = grouped.setdefault((refused.protocol, refused.error), Counter())
+        messages[_truncate_message(refused.message)] += 1
+    if not grouped:
         return Html()
-    grouped: dict[tuple[str, str], list[tuple[str, int]]] = {}
-    for (protocol, error, message), count in counts.items():
-        grouped.setdefault((protocol, error), []).append((message, count))
     rows = []
     for (protocol, error), messages in grouped.items():
-        total = sum(count for _, count in messages)
-        messages.sort(key=lambda entry: -entry[1])
-        shown = [f"{message} ({count})" for message, count in messages[:_REASONS]]
+        shown = [f"{text} ({count})" for text, count in messages.most_common(_REASONS)]
         more = len(messages) - len(shown)
         if more:
             shown.append(f"and {more} similar reasons")
-        rows.append([protocol, error, total, h.bullet_list(shown)])
+        rows.append([protocol, error, messages.total(), h.bullet_list(shown)])
     words = (
         "A protocol rejects a request when its assumptions do not hold. The case "
         "does not count as failed; the protocol just has no row at that point."
@@ -264,12 +259,6 @@ def _case_link(case: Case, page_folder: Path | None) -> Html:
 
 def _filterable(name: str, table: Html) -> Html:
     return h.tag("div", table, class_="filtered", id=name)
-
-
-def _collapse_if_long(words: str, table: Html, rows: int) -> Html:
-    if rows <= OPEN:
-        return table
-    return h.tag("details", h.tag("summary", f"Show {words}"), table)
 
 
 def _truncate_message(text: str) -> str:
