@@ -209,16 +209,16 @@ def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
         "forgotten": table.what,
         "name": row.method,
         **{column.metric: row.scores.get(column.metric) for column in table.columns},
-        "gradients": row.cost.gradient_evaluations if row.cost else None,
-        "bytes": row.cost.payload_bytes if row.cost else None,
-        "messages": row.cost.messages if row.cost else None,
-        "peers": row.cost.computing_peers if row.cost else None,
-        "time": row.cost.simulated_seconds if row.cost else None,
+        **{name: getattr(row.cost, cost[1], None) for name, cost in _COSTS.items()},
         "claim": row.claim,
         "epsilon": certificate.epsilon if certificate else None,
         "delta": certificate.delta if certificate else None,
         "scope": certificate.scope if certificate else None,
     }
+
+
+def _wrapped(text: str, width: float, font: float | FontProperties) -> str:
+    return wrap_to_width(escape_without_truncating(text), width, font)
 
 
 def _text_block_height(texts: Sequence[str], size: float) -> float:
@@ -235,7 +235,7 @@ class _TablePainter:
         self._colours = colours  # by the id of an outcome
         self.axes, self.width, self.narrow = axes, width, narrow
         self.y = 0.0
-        self._size = scale_length_to_font(9)
+        self._size, self._small = scale_length_to_font(9), small_font_size()
         self._line = _text_block_height([""], self._size)
         self._gap = (0.65 if narrow else 1.1) * self._line  # between columns
         self._air = 0.3 * self._line  # between rows
@@ -244,39 +244,25 @@ class _TablePainter:
         """Write a table's title."""
         font = FontProperties(size=self._size, weight=rcParams["axes.titleweight"])
         self.y += self._line if self.y else 0
-        text = wrap_to_width(escape_without_truncating(text), self.width, font)
+        text = _wrapped(text, self.width, font)
         self.y += self._write(0, self.y, text, self._size, font=font) + self._air
 
     def note(self, text: str) -> None:
         """Write a sentence under a table."""
         self.y += self._air
-        text = wrap_to_width(
-            escape_without_truncating(text), self.width, small_font_size()
-        )
-        self.y += self._write(0, self.y, text, small_font_size(), color=GREY)
+        text = _wrapped(text, self.width, self._small)
+        self.y += self._write(0, self.y, text, self._small, color=GREY)
 
     def table(self, rows: Sequence[Row], columns: Sequence[_BarColumn]) -> None:
         """Draw the header, the reference rows and the protocol rows, with rules."""
         words = (w for c in columns for w in c.title.replace("-", "- ").split())
-        least = max(
-            text_width(word, small_font_size()) for word in (*words, "-0.00000")
-        )
+        least = max(text_width(word, self._small) for word in (*words, "-0.00000"))
         free = self.width - len(columns) * (least + self._gap) - 0.01
         most = max(free, 0.2 * self.width) if self.narrow else 0.24 * self.width
-        names = [
-            wrap_to_width(escape_without_truncating(row.method), most, self._size)
-            for row in rows
-        ]
-        claims = [
-            wrap_to_width(
-                escape_without_truncating(row.guarantee), most, small_font_size()
-            )
-            for row in rows
-        ]
+        names = [_wrapped(row.method, most, self._size) for row in rows]
+        claims = [_wrapped(row.guarantee, most, self._small) for row in rows]
         left = max(text_width(name, self._size) for name in names)
-        right = max(
-            text_width(claim, small_font_size()) for claim in (*claims, "guarantee")
-        )
+        right = max(text_width(claim, self._small) for claim in (*claims, "guarantee"))
         left, end = (
             (max(left, right), self.width)
             if self.narrow
@@ -285,12 +271,9 @@ class _TablePainter:
         step = (end - left) / len(columns)
         starts = [left + self._gap + k * step for k in range(len(columns) + 1)]
         titles = [
-            wrap_to_width(c.title, step - 0.4 * self._gap, small_font_size())
-            for c in columns
+            wrap_to_width(c.title, step - 0.4 * self._gap, self._small) for c in columns
         ]
-        titles[-1] = wrap_to_width(
-            columns[-1].title, step - self._gap, small_font_size()
-        )
+        titles[-1] = wrap_to_width(columns[-1].title, step - self._gap, self._small)
         self._draw_header(starts, [*titles, "" if self.narrow else "guarantee"])
         scored = any(not math.isnan(column.values[0]) for column in columns)
         for k, row in enumerate(rows):
@@ -306,29 +289,23 @@ class _TablePainter:
 
     def _draw_header(self, starts: Sequence[float], titles: Sequence[str]) -> None:
         self._draw_horizontal_rule(0.8, after=0)
-        self.y += self._air + _text_block_height(titles, small_font_size())
+        self.y += self._air + _text_block_height(titles, self._small)
         for x, title in zip(starts, titles, strict=True):
-            self._write(
-                x,
-                self.y - _text_block_height([title], small_font_size()),
-                title,
-                small_font_size(),
-            )
+            top = self.y - _text_block_height([title], self._small)
+            self._write(x, top, title, self._small)
         self._draw_horizontal_rule(0.5)
 
     def _draw_name(self, name: str, claim: str, x: float) -> float:
         """Write a row's name and guarantee, and return the row's height."""
-        named, claimed = (
-            _text_block_height([name], self._size),
-            _text_block_height([claim], small_font_size()),
-        )
+        named = _text_block_height([name], self._size)
+        claimed = _text_block_height([claim], self._small)
         if self.narrow and claim:
             self._write(0, self.y, name, self._size)
-            self._write(0, self.y + named, claim, small_font_size(), color=GREY)
+            self._write(0, self.y + named, claim, self._small, color=GREY)
             return named + claimed
         height = max(named, claimed, 1.65 * self._line)
         self._write(0, self.y + (height - named) / 2, name, self._size)
-        self._write(x, self.y + (height - claimed) / 2, claim, small_font_size())
+        self._write(x, self.y + (height - claimed) / 2, claim, self._small)
         return height
 
     def _draw_cell(
@@ -338,7 +315,7 @@ class _TablePainter:
         value, row = column.values[k], rows[k]
         if math.isnan(value):
             self._write(
-                x, self.y, "no value" if row.outcome else "", small_font_size(), c=GREY
+                x, self.y, "no value" if row.outcome else "", self._small, c=GREY
             )
             return
         self._write(x, self.y, column.text(value), self._size)

@@ -63,7 +63,7 @@ FRAME_METRICS = (
 )
 """The standard columns of the data frame; named ones come before the two costs."""
 _MOST_REASONS = 20
-_CURVES = ("test-accuracy", "forget-accuracy", "attack-success")
+CURVES = ("test-accuracy", "forget-accuracy", "attack-success")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,17 +147,13 @@ class BenchmarkTable(ExportableTable):
                 with reraise_as_corruption(trial.case.folder):
                     curve = RecoveryCurve.from_json(trial.record["recovery"])
                 front = block.title, *block.setting.values(), trial.method
-                series = (
-                    curve.test_accuracy,
-                    curve.forget_accuracy,
-                    curve.attack_success,
-                )
+                series = (getattr(curve, name.replace("-", "_")) for name in CURVES)
                 records += [
                     (*front, trial.case.seed, trial.request_id, *point)
                     for point in zip(curve.rounds, *series, strict=True)
                 ]
         axes = self.blocks[0].setting if self.blocks else ["request"]
-        names = ["setting", *axes, "method", "seed", "request_id", "round", *_CURVES]
+        names = ["setting", *axes, "method", "seed", "request_id", "round", *CURVES]
         return pd.DataFrame(records, columns=names)
 
     def to_csv(self, path: str | Path) -> Path:

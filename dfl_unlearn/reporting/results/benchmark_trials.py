@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dfl_unlearn import errors
 from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.wording import counted
@@ -17,11 +16,12 @@ from dfl_unlearn.reporting.results.setting_labels import (
     format_settings,
 )
 from dfl_unlearn.reporting.results.sweep_cases import Case, shown
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import Attempt
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
+    Attempt,
+    protocol_label,
+)
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.unlearning.contracts import label_of
-from dfl_unlearn.unlearning.protocol_json import protocol_of
 
 _METHOD_AXIS = re.compile(r"unlearning(\.\d+(\.use)?)?")
 _REQUEST_AXIS = re.compile(r"forget(\.\d+)?")
@@ -76,7 +76,7 @@ def read_trials(view: SweepView) -> Iterator[Trial]:
         worlds.setdefault(world, {})[metric] = float(value)
     chosen = [axis for axis in view.axes if _METHOD_AXIS.fullmatch(axis)]
     forms = {case.name: _protocol_forms(case, chosen) for case in view.cases}
-    methods = _short_names([f for own in forms.values() for f in own], _protocol_label)
+    methods = _short_names([f for own in forms.values() for f in own], protocol_label)
     values = {
         axis: _short_names([case.point[axis] for case in view.cases], _value_label)
         for axis in view.axes
@@ -100,7 +100,7 @@ def read_trials(view: SweepView) -> Iterator[Trial]:
         if case.error:
             reason = missing_reason(kind, message, crashed=crashed)
         planned = () if own else view.plan.get("base", {}).get("unlearning", ())
-        for name in [name for _, name in own] or map(_protocol_label, planned):
+        for name in [name for _, name in own] or map(protocol_label, planned):
             yield replace(trial, method=name, reason=reason, crashed=crashed)
 
 
@@ -168,13 +168,6 @@ def _protocol_forms(case: Case, axes: Sequence[str]) -> list[Mapping[str, Any]]:
     for value in (case.point[axis] for axis in axes):
         found += value if isinstance(value, list) else [value]
     return [{"use": one} if isinstance(one, str) else one for one in found if one]
-
-
-def _protocol_label(form: Mapping[str, Any]) -> str:
-    try:
-        return label_of(protocol_of(form))
-    except errors.DflUnlearnError:  # from a plugin that is not imported
-        return str(form.get("use"))
 
 
 def _value_label(value: Any) -> str:

@@ -4,7 +4,7 @@ The terminal, the HTML report, the figure and the data frame are all built from 
 """
 
 import math
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -17,7 +17,7 @@ from dfl_unlearn.engine.training.convergence_warnings import (
     is_score_clearly_better,
 )
 from dfl_unlearn.evaluation.metrics import info_of, metrics
-from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable, World
+from dfl_unlearn.evaluation.tables.metric_table import ResultsTable, World
 from dfl_unlearn.reporting.results.comparison_rows import (
     CLASS,
     COLUMNS,
@@ -35,7 +35,7 @@ from dfl_unlearn.reporting.results.comparison_rows import (
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     certificate_status,
 )
-from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
 from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
@@ -120,14 +120,11 @@ class ComparisonTable:
             CLASS: f"test accuracy on {gone} was {before}",
         }.get(column.metric, f"{column.title} was {before}")
         parts = _describe_protocols_per_value(column, tried)
-        if all(row.method != "retrain" for row in tried):
-            said = [
-                _format_rounded(column, r) for r in tried if r.method == "fast-retrain"
-            ]
-            again = [
-                _format_rounded(column, r) for r in self.rows if r.world == "reference"
-            ]
-            parts += [f"{x} with retraining" for x in again if x not in said]
+        if self.reference and all(row.method != "retrain" for row in tried):
+            again = _format_rounded(column, self.reference)
+            fast = (row for row in tried if row.method == "fast-retrain")
+            if all(_format_rounded(column, row) != again for row in fast):
+                parts.append(f"{again} with retraining")
         after = ", and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
         result = f" Afterwards it is {after}." if after else ""
         return f"Forgetting {self.what}: before unlearning, {start}.{result}"
@@ -147,16 +144,10 @@ def comparison_tables(
         pairs = zip(tables, view.measured(more), strict=True)
         tables = tuple(map(ResultsTable.concat, pairs))
     groups: dict[ForgetRequest, list[_Measured]] = {}
-    for label, asked, outcome, table in zip(
-        view.labels, view.asked, view.outcomes, tables, strict=True
-    ):
-        name = label.replace(f" {asked}", "", 1) if asked else label
-        scores_of = _network_scores(table, {*columns, *also})
-        groups.setdefault(outcome.request, []).append(
-            _Measured(
-                _protocol_row(name, outcome, scores_of["after"]), scores_of, table
-            )
-        )
+    for name, outcome, table in zip(view.methods, view.outcomes, tables, strict=True):
+        scores_of = network_scores(table, {*columns, *also})
+        row = _protocol_row(name, outcome, scores_of["after"])
+        groups.setdefault(outcome.request, []).append(_Measured(row, scores_of, table))
     return tuple(
         _build_table(view, columns.values(), *group) for group in groups.items()
     )
@@ -168,7 +159,7 @@ def case_notes(
     """Return the notes on unconverged training and on protocols that forgot nothing."""
     sign = convergence_warning(run)
     for outcome, table in zip(outcomes, tables, strict=True):
-        scores = _network_scores(table, COLUMNS)
+        scores = network_scores(table, COLUMNS)
         measured = [_row("", w, scores[w]) for w in REFERENCES if scores[w]]
         # Without the accuracy on a forgotten class, keeping it would look like a gain.
         if outcome.request.kind != "class" or CLASS in scores["reference"]:
@@ -243,17 +234,6 @@ def _build_table(
             *dict.fromkeys(_table_notes(run, reference_rows, results)),
         ),
     )
-
-
-def _network_scores(
-    table: ResultsTable, names: Container[str]
-) -> dict[World, dict[str, float]]:
-    """Return the network's value of some metrics, for each model."""
-    scores: dict[World, dict[str, float]] = {"before": {}, "after": {}, "reference": {}}
-    for row in table.rows:
-        if row["peer"] == NETWORK and row["metric"] in names:
-            scores[row["world"]][row["metric"]] = row["value"]
-    return scores
 
 
 def _row(name: str, world: World, scores: Mapping[str, float]) -> Row:
@@ -386,14 +366,10 @@ def _describe_protocols_per_value(column: Column, tried: Sequence[Row]) -> list[
         low, high = _format_rounded(column, rows[0]), _format_rounded(column, rows[-1])
         span = low if low == high else f"{low} to {high}"
         return [f"{span} with the {len(rows)} protocols"]
-    values = dict.fromkeys(_format_rounded(column, row) for row in rows)
-    return [
-        f"{value} with "
-        + _join_names(
-            [row.method for row in tried if _format_rounded(column, row) == value]
-        )
-        for value in values
-    ]
+    names: dict[str, list[str]] = {_format_rounded(column, row): [] for row in rows}
+    for row in tried:
+        names[_format_rounded(column, row)].append(row.method)
+    return [f"{value} with {_join_names(each)}" for value, each in names.items()]
 
 
 def _format_rounded(column: Column, row: Row) -> str:

@@ -1,6 +1,6 @@
 """Read-only view of one trained run and its unlearning outcomes."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Any
@@ -15,7 +15,7 @@ from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
-from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable, World
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
@@ -294,6 +294,17 @@ class ResultsView:
                 for label, outcome in zip(self.labels, self.outcomes, strict=True)
             },
         }
+
+
+def network_scores(
+    table: ResultsTable, names: Container[str]
+) -> dict[World, dict[str, float]]:
+    """Return the network's value of some metrics, for each model."""
+    scores: dict[World, dict[str, float]] = {"before": {}, "after": {}, "reference": {}}
+    for row in table.rows:
+        if row["peer"] == NETWORK and row["metric"] in names:
+            scores[row["world"]][row["metric"]] = row["value"]
+    return scores
 
 
 def plain(value: object) -> Any:

@@ -214,14 +214,17 @@ def _protocol_names(
     return names
 
 
-@cache
-def _label_from_json(text: str) -> str:
-    """Return the label of a protocol given as JSON."""
-    form = from_json(text)
+def protocol_label(form: Mapping[str, Any]) -> str:
+    """Return the label of a protocol, given as a table of an experiment file."""
     try:
         return label_of(protocol_of(form))
-    except DflUnlearnError:  # from a plugin that is not installed
-        return str(form["use"])
+    except DflUnlearnError:  # from a plugin that is not imported
+        return str(form.get("use"))
+
+
+@cache
+def _label_from_json(text: str) -> str:
+    return protocol_label(from_json(text))
 
 
 def _read_certificate(folder: RunFolder, at: str) -> Certificate | None:

@@ -4,17 +4,15 @@ import math
 from collections.abc import Mapping
 
 from dfl_unlearn.accounting.certificate import CLAIMED
-from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
+from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.reporting.results.comparison_rows import CLASS, COLUMNS, TRIGGER
+from dfl_unlearn.reporting.results.run_view import network_scores
 from dfl_unlearn.unlearning.contracts import Outcome
 
-_FRACTIONS = {
-    "attack-success": "attack success rate",
-    "test-accuracy-gone": "forgotten-class accuracy",
-    "forget-accuracy": "forget accuracy",
-}
-_ERRORS = {"forget-loss": "forget loss", "forget-mse": "forget MSE"}
-_OWN = {"forget-metric": "forget metric"}  # higher is better, on any scale
-_TITLES = _FRACTIONS | _OWN | _ERRORS
+_FRACTIONS = (TRIGGER, CLASS, "forget-accuracy")
+_ERRORS = ("forget-loss", "forget-mse")
+_OWN = ("forget-metric",)  # higher is better, on any scale
+_METRICS = _FRACTIONS + _OWN + _ERRORS
 _LITTLE = 0.1  # of the change that retraining makes
 _CLEAR_DROP, _CLEAR_SAMPLES, _CLEAR_RISE = 0.05, 5, 0.5
 _UNCHANGED = 0.01
@@ -42,18 +40,16 @@ def forgetting_note(
         retrained: Those of the retrained reference; empty if there is none.
         samples: Size of the forget set, so that a few samples do not count as a change.
     """
-    known = [m for m in _TITLES if m in before and m in after]
+    known = [m for m in _METRICS if m in before and m in after]
     if status in ("exact", "pending") or not known:
         return ""
 
     def scores(metric: str, *worlds: Mapping[str, float]) -> str:
-        first, second, *third = (
-            f"{100 * x:.1f} %" if metric in _FRACTIONS else f"{x:.3g}"
-            for x in (world[metric] for world in worlds)
-        )
+        column = COLUMNS[metric]
+        first, second, *third = (column.format_value(w[metric]) for w in worlds)
         change = "stayed at" if first == second else f"went from {first} to"
         reference = f", whereas retraining gives {third[0]}" if third else ""
-        return f"{_TITLES[metric]} {change} {second}{reference}"
+        return f"{column.title} {change} {second}{reference}"
 
     if retrained.keys().isdisjoint(known):
         still = all(
@@ -89,10 +85,7 @@ def outcome_forgetting_note(name: str, outcome: Outcome, table: ResultsTable) ->
     """Return ``forgetting_note`` for an outcome and its metrics."""
     if outcome.request.is_nothing or outcome.status == "incomplete":
         return ""
-    means: dict[str, dict[str, float]] = {"before": {}, "after": {}, "reference": {}}
-    for row in table.rows:
-        if row["peer"] == NETWORK:
-            means.setdefault(row["world"], {})[row["metric"]] = row["value"]
+    means = network_scores(table, _METRICS)
     return forgetting_note(
         name,
         "none" if outcome.certificate is None else outcome.certificate.status,

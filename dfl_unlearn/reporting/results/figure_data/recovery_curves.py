@@ -8,7 +8,8 @@ import numpy as np
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
+from dfl_unlearn.reporting.results.benchmark_table import CURVES, BenchmarkTable
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Floats,
     Integers,
@@ -22,11 +23,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
-METRICS = {
-    "test-accuracy": "test accuracy",
-    "forget-accuracy": "forget accuracy",
-    "attack-success": "attack success rate",
-}
+METRICS = {name: COLUMNS[name].title for name in CURVES}
 _Curve = tuple[Integers, Floats]
 
 
