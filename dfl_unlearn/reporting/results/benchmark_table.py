@@ -50,6 +50,7 @@ from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
+from dfl_unlearn.unlearning.tuned_settings import TUNING_SEED
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -344,6 +345,7 @@ def _notes(blocks: Sequence[Block]) -> Iterator[str]:
     prepared: dict[str, list[Cost]] = {}
     for block in blocks:
         for trial in block.trials:
+            yield from (n for n in trial.case.notes if n.startswith(TUNING_SEED))
             if spent := trial.record.get("preparation"):
                 with reraise_as_corruption(trial.case.folder):
                     prepared.setdefault(trial.method, []).append(Cost(**spent))

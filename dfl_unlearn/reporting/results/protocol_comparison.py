@@ -42,6 +42,7 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
 )
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.tuned_settings import tuning_seed_note
 
 UNCONVERGED = "Training had not converged"
 PREPARATION = "also needs precomputation"
@@ -156,7 +157,7 @@ def comparison_tables(
 def case_notes(
     run: TrainedRun, outcomes: Sequence[Outcome], tables: Sequence[ResultsTable]
 ) -> list[str]:
-    """Return the notes on unconverged training and on protocols that forgot nothing."""
+    """Return the notes on unconverged training, weak forgetting and tuning seeds."""
     sign = convergence_warning(run)
     for outcome, table in zip(outcomes, tables, strict=True):
         scores = network_scores(table, COLUMNS)
@@ -169,7 +170,8 @@ def case_notes(
         outcome_forgetting_note(outcome.label, outcome, table)
         for outcome, table in zip(outcomes, tables, strict=True)
     ]
-    return list(filter(None, [sign and _unconverged_note(sign), *idle]))
+    tuned = (tuning_seed_note(one.protocol, run.config.seed) for one in outcomes)
+    return list(filter(None, [sign and _unconverged_note(sign), *idle, *tuned]))
 
 
 def _unconverged_note(sign: str) -> str:
@@ -278,6 +280,8 @@ def _table_notes(
     for row, _, table in results:
         assert row.outcome is not None
         if note := outcome_forgetting_note(row.method, row.outcome, table):
+            yield note
+        if note := tuning_seed_note(row.outcome.protocol, run.config.seed):
             yield note
         if row.outcome.certificate and "conditional" in row.claim:
             yield from unproven_assumption_notes(row.outcome.certificate)
