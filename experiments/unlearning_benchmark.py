@@ -1,54 +1,63 @@
-"""All protocols and baselines, at their defaults, on two datasets and three networks.
+"""All protocols and baselines, with their defaults and equally tuned for three budgets.
 
     python experiments/unlearning_benchmark.py
     python experiments/unlearning_benchmark.py --preset quick    # seconds
 
-Ten peers train on images of 14 x 14 pixels. One model is a softmax regression, which is
-convex, so that the Newton corrections are certified. The other is an MLP, for which the
-federated baselines were designed. Peer 3 adds a trigger to most of its samples. The
-requests are that peer, a class, and exactly the poisoned samples. The seeds vary
-initialization, batches, noise and the Erdos-Renyi graph; no default was tuned on them.
+Ten peers on a ring train on the first images of Fashion-MNIST at 14 x 14 pixels, split
+by a Dirichlet distribution. One model is a softmax regression, which is convex, so that
+the Newton corrections are certified. The other is an MLP, for which the federated
+baselines were designed. Peer 3 adds a trigger to most of its samples. The requests are
+that peer, a class, and exactly the poisoned samples.
 
-``fashion-mnist`` is the first images of that dataset, split by a Dirichlet
-distribution. In ``mnist-writers`` each peer is one writer. It needs MNIST and
-``mnist-writers/train.csv`` in the data folder, with the column ``writer`` for each
-training image, as QMNIST gives it (Yadav and Bottou, 2019).
+For each model, request and budget, ``tune`` gives every protocol the same number of
+trials, on validation samples and with seeds of its own. ``benchmark`` then scores the
+choices on the test samples.
 
-Writes to ``runs/unlearning_benchmark``: the table as ``.csv``, ``.md`` and ``.tex``, a
-summary, the recovery curves, and ``.json`` with commit, settings and hardware. Run it
-again to resume. Its ``sweep-*`` folder takes 8 GB, nearly all of it the Hessians of
-``one-shot-newton``, and can be deleted afterwards.
+In the setting ``memorized``, an MLP has fitted a small, clean dataset, and half of peer
+3's samples are forgotten. It is tuned for the gap too, and scored by U-LiRA.
+
+Writes to ``runs/unlearning_benchmark``: the table as ``.csv``, a summary as ``.md``,
+the gap against the cost as ``.png``, and a LaTeX table per setting and budget. Run it
+again to resume. Its ``sweeps-*`` folder takes about 10 GB, and can be deleted
+afterwards.
 """
 
-import json
-import os
-import platform
-import subprocess
 import time
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from hashlib import sha256
+from itertools import product
 from pathlib import Path
+from typing import Any
 
-import numpy as np
 import pandas as pd
 import torch
 from settings import check_names, choose, folder_of
 
 from dfl_unlearn import (
+    EvaluationView,
     ForgetRequest,
+    Outcome,
     PeerData,
+    ProtocolContext,
+    RngTree,
+    TrainedRun,
     Trigger,
     backdoored,
     benchmark,
+    measures,
+    tune,
 )
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.datasets import Dataset, datasets
-from dfl_unlearn.data.formats.search_path_and_subsets import search_folders
-from dfl_unlearn.engine.rounds.evaluation_and_run_digest import versions
-from dfl_unlearn.errors import MissingDataError
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
+from dfl_unlearn.evaluation.lira import attack_method
+from dfl_unlearn.reporting.plots.gap_against_cost import cost_figure
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
+from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
+    CostPanel,
+    CostPoint,
+)
 from dfl_unlearn.unlearning.contracts import baselines, protocols, unlearners
 
 NAME = Path(__file__).stem
@@ -58,9 +67,15 @@ REQUESTS = {
     "class": ForgetRequest.class_(5),
     "backdoor": ForgetRequest.poisoned(),
 }
-POISONED = "the poisoned samples"
-PLOTTED = ["fine-tune", "negation", "fed-osd", "fed-quit", "negated-update"]
-PLOTTED += ["newton-fisher", "one-shot-newton", "retrain"]
+MEMORIZED, DEFAULTS = "memorized", "defaults"
+SCORES = (
+    "gap",
+    "shadow-attack-auc",
+    "test-accuracy",
+    "forget-accuracy",
+    "attack-success",
+)
+GRADIENTS = "cost-gradient-evaluations"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,194 +83,240 @@ class Settings:
     """What is compared.
 
     Attributes:
-        data: ``fashion-mnist``, ``mnist-writers`` or ``digits``.
-        topologies: Registered names.
-        requests: Names from ``REQUESTS``.
-        protocols: Registered names.
+        data: ``fashion-mnist`` or ``digits``.
+        topology: A registered name.
         models: Registered names.
-        seeds: Seeds of the replicates.
+        requests: Names from ``REQUESTS``.
+        protocols: Registered names, including ``retrain``.
+        budgets: Limits on the gradients, in percent of retraining's.
+        trials: Trials per protocol, setting and budget.
+        tuning_seeds: Seeds of the trials.
+        seeds: Seeds of the published results.
         peers: Number of peers.
         rows: Training images of Fashion-MNIST.
         test_rows: Test images.
         rounds: Rounds of training.
+        memorized_rows: Training images of the setting ``memorized``; 0 leaves it out.
+        memorized_budget: Its budget, in percent.
         jobs: Cases run in parallel.
     """
 
-    data: tuple[str, ...] = ("fashion-mnist", "mnist-writers")
-    topologies: tuple[str, ...] = ("server", "ring", "erdos-renyi")
+    data: str = "fashion-mnist"
+    topology: str = "ring"
+    models: tuple[str, ...] = ("logistic", "mlp")
     requests: tuple[str, ...] = tuple(REQUESTS)
     protocols: tuple[str, ...] = (*protocols.names(), *baselines.names())
-    models: tuple[str, ...] = ("logistic", "mlp")
+    budgets: tuple[int, ...] = (5, 20, 50)
+    trials: int = 12
+    tuning_seeds: tuple[int, ...] = (0,)
     seeds: tuple[int, ...] = (100, 101, 102)
     peers: int = 10
     rows: int = 2000
     test_rows: int = 1000
     rounds: int = 200
+    memorized_rows: int = 1000
+    memorized_budget: int = 20
     jobs: int = 2
 
     def __post_init__(self) -> None:
         """Reject unknown names."""
-        check_names(("fashion-mnist", "mnist-writers", "digits"), data=self.data)
+        check_names(("fashion-mnist", "digits"), data=self.data)
         check_names(REQUESTS, requests=self.requests)
         check_names(unlearners.names(), protocols=self.protocols)
+        check_names(self.protocols, protocols="retrain")
 
 
 FULL = Settings()
 QUICK = Settings(
-    data=("digits",),
-    topologies=("ring",),
+    data="digits",
+    models=("logistic",),
     requests=("backdoor",),
     protocols=("fine-tune", "retrain"),
-    models=("logistic",),
-    seeds=(0,),
+    budgets=(50,),
+    trials=2,
+    seeds=(1,),
     peers=4,
-    rounds=5,
+    rounds=4,
+    memorized_rows=120,
+    memorized_budget=50,
     jobs=1,
 )
+
+
+@dataclass(frozen=True)
+class NoUnlearning:
+    """Doing nothing, as a protocol, since U-LiRA's shadow runs unlearn too."""
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Return the models as they are."""
+        return ProtocolContext(self, run, request).outcome()
+
+
+@measures(unit="", set="forget", worlds=("after",))
+def shadow_attack_auc(view: EvaluationView) -> torch.Tensor:
+    """AUC of U-LiRA against the protocol, on the forget samples of its shadow runs."""
+    return torch.from_numpy(attack_method(view).auc)
 
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings, folder = choose(QUICK, FULL, __doc__, arguments), folder_of(__file__)
-    data = [load(name, settings) for name in settings.data]
     digest = sha256(repr(replace(settings, jobs=1)).encode()).hexdigest()[:8]
-    record_provenance(folder / f"{NAME}.json", settings, digest)
-    began = time.monotonic()
-    result = benchmark(
-        topology=settings.topologies,
-        data=data,
-        model=settings.models,
-        request=[REQUESTS[name] for name in settings.requests],
-        protocols=settings.protocols,
-        seeds=settings.seeds,
-        rounds=settings.rounds,
-        folder=folder / f"sweep-{digest}",
-        jobs=settings.jobs,
+    began, sweeps = time.monotonic(), folder / f"sweeps-{digest}"
+    frame = pd.concat(results(settings, sweeps), ignore_index=True)
+    frame.to_csv(folder / f"{NAME}.csv", index=False, float_format="%.4g")
+    write_file(folder / f"{NAME}_summary.md", summary(frame, settings).encode())
+    cost_figure(list(panels(frame)), "page").save(folder / f"{NAME}.png")
+    print(summary(frame, settings))
+    print(f"{time.monotonic() - began:.0f} s: {folder}")
+
+
+def results(settings: Settings, sweeps: Path) -> Iterator[pd.DataFrame]:
+    """Yield the rows of each setting and budget."""
+    common = {name: getattr(settings, name) for name in ("topology", "rounds", "jobs")}
+    data = PeerData.load(
+        shrunk(settings, settings.rows), settings.peers, "dirichlet", alpha=1.0
     )
-    result.to_csv(folder / f"{NAME}.csv")
-    result.to_markdown(folder / f"{NAME}.md")
-    result.to_latex(folder / f"{NAME}.tex", document=True)
-    frame = result.to_frame()
-    parts = frame.groupby("model", sort=False) if "model" in frame else [("", frame)]
-    summaries = "\n".join(f"{model}\n\n{summary(rows)}" for model, rows in parts)
-    write_file(folder / f"{NAME}_summary.md", summaries.encode())
-    print(result, summaries, sep="\n\n")
-    if "backdoor" in settings.requests:
-        where = {"request": POISONED}
-        result.plot(folder / f"{NAME}_recovery_all.png", "recovery", where=where)
-    if replace(settings, jobs=FULL.jobs) == FULL:  # the excerpt for the documentation
-        where = {"request": POISONED, "topology": "ring", "data": "fashion-mnist"}
-        path = folder / f"{NAME}_recovery.png"
-        result.plot(path, "recovery", where=where, protocols=PLOTTED)
-    spent = sum(case.seconds or 0.0 for case in result.view.cases)
-    print(f"{time.monotonic() - began:.0f} s now, {spent:.0f} s in all cases: {folder}")
-
-
-def load(name: str, settings: Settings) -> PeerData:
-    """Return a dataset, split among the peers, with the backdoor planted."""
-    peers, size = settings.peers, 3
-    if name == "digits":
-        data, size = PeerData.load(name, peers), 2
-    elif name == "fashion-mnist":
-        source = shrunk(name, np.arange(settings.rows), settings.test_rows)
-        data = PeerData.load(source, peers, "dirichlet", alpha=1.0)
-    else:
-        files = [root / name / "train.csv" for root in search_folders(None)]
-        if (file := next(filter(Path.is_file, files), None)) is None:
-            raise MissingDataError(
-                f"{name}: must have the file {files[0]}, got none; write the third "
-                "column of QMNIST's training labels there, under the header writer"
-            )
-        writer = pd.read_csv(file)["writer"].to_numpy()
-        known, counts = np.unique(writer, return_counts=True)
-        prolific = known[counts >= 100]
-        chosen = prolific[np.linspace(0, len(prolific) - 1, peers).astype(int)]
-        rows = np.flatnonzero(np.isin(writer, chosen))
-        lists = [np.flatnonzero(writer[rows] == one).tolist() for one in chosen]
-        source = shrunk("mnist", rows, settings.test_rows)
-        data = PeerData.load(source, peers, "lists", lists=lists)
-    trigger = Trigger(size=size, corner="top-left")
+    trigger = Trigger(size=2 if settings.data == "digits" else 3, corner="top-left")
     data, _ = backdoored(data, trigger=trigger, target=0, fraction=0.7, peer=OWNER)
-    return replace(data, name=name)
+    for model, name in product(settings.models, settings.requests):
+        setting = common | {"data": data, "model": model, "request": REQUESTS[name]}
+        for budget in (None, *settings.budgets):
+            yield measured(settings, sweeps, setting, name, budget)
+    if settings.memorized_rows:
+        data = PeerData.load(shrunk(settings, settings.memorized_rows), settings.peers)
+        request = ForgetRequest.samples(OWNER, range(data.sizes[OWNER] // 2))
+        setting = common | {"data": data, "model": "mlp", "request": request}
+        yield measured(settings, sweeps, setting, MEMORIZED, settings.memorized_budget)
 
 
-def shrunk(name: str, rows: np.ndarray, test_rows: int) -> Dataset:
-    """Return these training images and the first test images, at half the size."""
-    whole = datasets.build(name)
-
-    def pooled(part: TensorBatch, index: np.ndarray) -> tuple[torch.Tensor, ...]:
-        images = part.inputs[index].reshape(-1, 1, 28, 28).float()
-        small = torch.nn.functional.avg_pool2d(images, 2).round().to(torch.uint8)
-        return small, part.labels[index]
-
-    train, test = pooled(whole.train, rows), pooled(whole.test, np.arange(test_rows))
-    return Dataset.of(train, test, name=name, num_classes=10)
-
-
-def summary(frame: pd.DataFrame) -> str:
-    """Return a Markdown row per method: means over datasets, topologies and seeds."""
-    frame = frame.assign(gradients=frame["cost-gradient-evaluations"])
-    retraining = frame[frame.method == "retrain"].set_index("setting")["gradients"]
-    frame["cost"] = frame["gradients"] / frame["setting"].map(retraining)
-    requests = list(dict.fromkeys(frame["request"]))
-    head = ["method", *(f"gap: {request}" for request in requests)]
-    head += ["attack success", "test accuracy", "gradients", "weakest guarantee"]
-    lines = [head, ["---"] * len(head)]
-
-    def percent(values: pd.Series) -> str:
-        known = values.dropna()
-        if known.empty:
-            return ""
-        part = f" ({len(known)}/{len(values)})" if len(known) < len(values) else ""
-        return f"{100 * known.mean():.1f} %{part}"
-
-    for method, rows in frame.groupby("method", sort=False):
-        ran, backdoor = rows[rows.runs > 0], rows[rows.request == POISONED]
-        claim = min(filter(None, ran.claim), key=CLAIMS.index, default="")
-        lines.append(
-            [
-                f"`{method}`",
-                *(percent(rows[rows.request == one]["gap"]) for one in requests),
-                *(percent(backdoor[m]) for m in ("attack-success", "test-accuracy")),
-                percent(ran["cost"]),
-                CLAIM_WORDS.get(claim, "" if len(ran) else "no result"),
-            ]
+def measured(
+    settings: Settings,
+    sweeps: Path,
+    setting: dict[str, Any],
+    request: str,
+    budget: int | None,
+) -> pd.DataFrame:
+    """Tune for a budget, or keep the defaults with None, and score on other seeds."""
+    name = f"{setting['model']}-{request}-{budget or DEFAULTS}"
+    print(name, flush=True)
+    chosen: list[Any] = list(settings.protocols)
+    values: dict[str, str] = {}
+    if budget is not None:
+        tuned = tune(
+            **setting,
+            protocols=chosen,
+            trials=settings.trials,
+            max_cost=budget / 100,
+            seeds=settings.tuning_seeds,
+            folder=sweeps / f"tune-{name}",
         )
-    return "".join(f"| {' | '.join(line)} |\n" for line in lines) + (
-        "\nAttack success and test accuracy are after forgetting the poisoned samples. "
-        "Gradients are relative to `retrain`. (k/n): it ran in k of n settings.\n"
+        write_file(sweeps / f"tune-{name}.txt", f"{tuned}\n".encode())
+        trials = tuned.to_frame().query("chosen")
+        chosen = tuned.best
+        values = dict(zip(trials["method"], trials["settings"], strict=True))
+    attacked = request == MEMORIZED
+    result = benchmark(
+        **setting,
+        protocols=chosen + [NoUnlearning()] * attacked,
+        metrics=[shadow_attack_auc] * attacked,
+        seeds=settings.seeds,
+        folder=sweeps / name,
+    )
+    result.to_latex(sweeps.parent / f"{name}.tex", document=True)
+    frame = result.to_frame().query("runs > 0")
+    if attacked:
+        frame = frame.query("world == 'after'").replace("no-unlearning", "before")
+    methods = frame["method"].str.partition(" ")[0]
+    retraining = frame.loc[methods == "retrain", GRADIENTS].item()
+    scores = [f"{score}{part}" for score in SCORES for part in ("", "-std")]
+    return pd.DataFrame(
+        {
+            "model": setting["model"],
+            "request": request,
+            "budget": budget or DEFAULTS,
+            "method": methods,
+            **{name: frame[name] for name in scores if name in frame},
+            "cost": frame[GRADIENTS].fillna(0) / retraining,
+            "claim": frame["claim"],
+            "runs": frame["runs"],
+            "settings": methods.map(values),
+        }
     )
 
 
-def record_provenance(path: Path, settings: Settings, sweep: str) -> None:
-    """Add this call's commit, settings and hardware to those of the same sweep."""
-    try:
-        commit = subprocess.run(
-            ["git", "describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"],
-            cwd=Path(__file__).parent,
-            capture_output=True,
-            text=True,
-        ).stdout.strip()
-    except OSError:
-        commit = ""
-    info = Path("/proc/cpuinfo")
-    lines = info.read_text().splitlines() if info.is_file() else []
-    names = [line.partition(": ")[2] for line in lines if line.startswith("model name")]
-    call = {
-        "sweep": sweep,
-        "commit": commit or "unknown",
-        "settings": asdict(settings),
-        "hardware": {
-            "processor": names[0] if names else platform.processor(),
-            "cores": os.cpu_count(),
-            "system": f"{platform.system()} {platform.machine()}",
-        },
-        "versions": versions(),
-    }
-    calls = json.loads(path.read_text()) if path.is_file() else []
-    call = json.loads(json.dumps(call))
-    earlier = [one for one in calls if one["sweep"] == sweep and one != call]
-    write_file(path, f"{json.dumps([*earlier, call], indent=2)}\n".encode())
+def shrunk(settings: Settings, rows: int) -> Dataset:
+    """Return the first training and test images; Fashion-MNIST's at half the size."""
+    whole = datasets.build(settings.data)
+
+    def first(part: TensorBatch, count: int) -> tuple[torch.Tensor, torch.Tensor]:
+        images = part.inputs[:count]
+        if settings.data == "fashion-mnist":
+            pooled = torch.nn.functional.avg_pool2d(images[:, None].float(), 2)
+            images = pooled.round().to(torch.uint8)
+        return images, part.labels[:count]
+
+    train, test = first(whole.train, rows), first(whole.test, settings.test_rows)
+    small = Dataset.of(train, test, name=settings.data, num_classes=10)
+    return replace(small, feature_bound=whole.feature_bound)
+
+
+def summary(frame: pd.DataFrame, settings: Settings) -> str:
+    """Return Markdown tables: the gap per model, and the setting ``memorized``."""
+    parts = []
+    columns = list(product(settings.requests, (DEFAULTS, *settings.budgets)))
+    for model in settings.models:
+        rows = frame[(frame["model"] == model) & (frame["request"] != MEMORIZED)]
+        gaps = rows.pivot_table("gap", "method", ["request", "budget"], sort=False)
+        gaps = 100 * gaps.reindex(columns=columns).drop("retrain")
+        gaps.columns = [
+            f"{request}, {budget}" + " %" * (budget != DEFAULTS)
+            for request, budget in columns
+        ]
+        defaults = rows[rows["budget"] == DEFAULTS]
+        gaps["cost of the defaults"] = 100 * defaults.groupby("method")["cost"].mean()
+        parts.append(f"**{model}: gap to retraining, in percent**\n\n{markdown(gaps)}")
+    rows = frame[frame["request"] == MEMORIZED].set_index("method")
+    if len(rows):
+        shown = {
+            "U-LiRA AUC": "shadow-attack-auc",
+            "its deviation": "shadow-attack-auc-std",
+            "gap": "gap",
+            "forget accuracy": "forget-accuracy",
+            "test accuracy": "test-accuracy",
+            "cost": "cost",
+        }
+        table = pd.DataFrame({title: 100 * rows[key] for title, key in shown.items()})
+        table = table.sort_values("U-LiRA AUC", ascending=False)
+        parts.append(f"**{MEMORIZED}, in percent**\n\n{markdown(table)}")
+    return "\n".join(parts)
+
+
+def markdown(table: pd.DataFrame) -> str:
+    """Return a table of numbers with a row per method; a missing value is empty."""
+    lines = [["method", *table.columns], ["---", *["---:"] * table.shape[1]]]
+    for method, row in table.iterrows():
+        name = "no unlearning" if method == "before" else f"`{method}`"
+        lines.append([name, *("" if pd.isna(x) else f"{x:.1f}" for x in row)])
+    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+
+
+def panels(frame: pd.DataFrame) -> Iterator[CostPanel]:
+    """Yield a panel per model and request, with a point per protocol and budget."""
+    tuned = frame[(frame["budget"] != DEFAULTS) & (frame["request"] != MEMORIZED)]
+    for (model, request), rows in tuned.groupby(["model", "request"], sort=False):
+        lines = {
+            str(method): sorted(map(CostPoint, own["cost"], own["gap"], own["claim"]))
+            for method, own in rows.groupby("method", sort=False)
+        }
+        before, retrain = lines.pop("before")[0], lines.pop("retrain")[0]
+        yield CostPanel(
+            title=f"{model}, {request}",
+            column=COLUMNS["gap"],
+            lines=lines,
+            untouched=before.value,
+            retrained=retrain.value,
+        )
 
 
 if __name__ == "__main__":

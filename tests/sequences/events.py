@@ -18,6 +18,7 @@ from dfl_unlearn import (
     load_run,
     unlearn,
 )
+from dfl_unlearn._core.tuning_record import TuningRecord, tuning_of, with_tuning
 from dfl_unlearn.errors import DflUnlearnError, RefusedError
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import methods, unlearners
@@ -150,12 +151,18 @@ def requests():
     for name, protocol in shortened(unlearners):
         protocols.append((name, "", protocol))
         protocols += [(name, *variant) for variant in variants(protocol)]
+    record = TuningRecord(seeds=(0,), data=("tensors",))
+    protocols += [
+        (name, "tuned", with_tuning(protocol, record))
+        for name, protocol in shortened(unlearners)
+    ]
     unique = {}
     for family, options, protocol in protocols:
         whole = not options or options == "reentry=rewind_network"
         for kind in REQUESTS if whole else ("samples",):
             unique.setdefault(
-                (repr(protocol), kind), Request(family, options, protocol, kind)
+                (repr(protocol), tuning_of(protocol), kind),
+                Request(family, options, protocol, kind),
             )
     return tuple(unique.values())
 
