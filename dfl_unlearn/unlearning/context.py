@@ -18,6 +18,7 @@ from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import (
@@ -34,6 +35,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.batch_gradients import BatchGradients, protocol_device
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     certify_gaussian,
     owner_ledger_names,
@@ -79,6 +81,7 @@ class ProtocolContext:
 
     Attributes:
         members: The peers that take part.
+        device: Where ``local`` and ``gradients`` compute; ``models`` are on the CPU.
         transport: Logs the messages for which there is no method here.
 
     Example:
@@ -113,6 +116,7 @@ class ProtocolContext:
         self._retain, self._state = run.data.without(request), run.state
         self.request, self.rng = request, rng or run.rng
         self.members: list[int] = run.topology.members.tolist()
+        self.device = protocol_device(run)
         self.transport, self._cost = run.transport(), Cost()
         self._faulty = run.config.faults.unreliable
         self._certificate: Certificate | None = None
@@ -158,8 +162,8 @@ class ProtocolContext:
     def local(self, peer: int | str) -> Iterator[LocalPeer]:
         """Yield a peer's ``module`` and ``batches``; it then keeps the changed model.
 
-        That includes running statistics. In the block, dropout and torch's other random
-        numbers follow from the run's seed.
+        That includes running statistics. Module and batches are on the run's device. In
+        the block, dropout and torch's other random numbers follow from the run's seed.
         """
         self._require("local")
 
@@ -174,20 +178,27 @@ class ProtocolContext:
         index, state = self._run.topology.member(peer), self.state
         self._visits += 1
         rng = self.rng.child(f"local:{self.request.request_id}:{self._visits}")
-        local = LocalPeer(
-            self._run, self.request, index, state.params[index], rng, on_read
-        )
-        self._is_local = True
-        try:
-            with use_as_global_rng(rng.torch("dropout"), state.params.device):
-                yield local
-        finally:
-            self._is_local = False
-        model, gradients = local.result()
+        with deterministic_device(self.device):
+            params = state.params[index].to(self.device)
+            local = LocalPeer(self._run, self.request, index, params, rng, on_read)
+            self._is_local = True
+            try:
+                with use_as_global_rng(rng.torch("dropout"), self.device):
+                    yield local
+            finally:
+                self._is_local = False
+            model, gradients = local.result()
         self.compute({index: gradients})
         if not model.equal(state.params[index]):
             self._state = PeerState(params=state.params.clone(), round=state.round)
             self._state.params[index] = model
+
+    def gradients(self, *, exact: bool = False) -> BatchGradients:
+        """Return flat gradients on samples of ``run``; count them with ``compute``.
+
+        They use training's precision, kernels and device, or if ``exact`` float64.
+        """
+        return BatchGradients(self.run, exact=exact)
 
     def train(self, rounds: int, learning_rate: Rate = "restart") -> None:
         """Train on the retain set with the run's trainer; see ``FineTune``."""

@@ -51,7 +51,7 @@ class LocalPeer:
         self._params, self._on_read = params, on_read
         self._order = rng.numpy("method", who=peer)
         self._differentiated = self._drawn = 0
-        self.module: nn.Module = standalone_module(run.model, params)
+        self.module: nn.Module = standalone_module(run.model, params).to(params.device)
 
         def count(gradient: Tensor) -> None:
             self._differentiated += len(gradient) if gradient.ndim else 1
@@ -104,12 +104,13 @@ class LocalPeer:
                     "local.module.eval() first"
                 )
             self._drawn += len(index)
-            labels = data.store.labels[index]
+            inputs = data.store.inputs[index].to(self._params.device)
+            labels = data.store.labels[index].to(self._params.device)
             labels = labels.to(dtype) if labels.is_floating_point() else labels
-            yield as_float_inputs(data.store.inputs[index], dtype), labels
+            yield as_float_inputs(inputs, dtype), labels
 
     def result(self) -> tuple[Tensor, int]:
-        """Return the flat vector, ``(P,)``, and the number of per-sample gradients."""
+        """Return the flat vector, ``(P,)`` on the CPU, and the gradients taken."""
         model, params = self._run.model, self._params.clone()
         named = model.named(params)
         for name in model.segments:
@@ -120,4 +121,4 @@ class LocalPeer:
         trained |= not params[: model.num_parameters].equal(
             self._params[: model.num_parameters]
         )
-        return params, self._differentiated or self._drawn * trained
+        return params.cpu(), self._differentiated or self._drawn * trained

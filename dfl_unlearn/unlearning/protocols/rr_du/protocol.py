@@ -48,6 +48,7 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run_events import CORRECTS
@@ -189,7 +190,26 @@ def walk_token(
 ) -> None:
     """Execute RR-DU; the comments describe the default variant."""
     # 1. The route does not depend on the data, so the noise is calibrated in advance.
-    route, claim = token.route, token.claim
+    route = token.route
+    release_start(peers, token)  # 2. to 4.
+    # 5. theta -= rate * gradient on the holder's retain set.
+    with deterministic_device(peers.device):
+        for hop, holder in token.travel(watch):
+            if holder == route.source:
+                token.visit_requester(hop)  # the same step, unless alignment is changed
+            else:
+                token.descend(token.holder_gradient(holder, hop), hop)
+    # 6. All peers adopt the last model.
+    last, nbytes = int(route.holders[route.last]), peers.run.state.params[0].nbytes
+    how = token.protocol.dissemination
+    peers.adopt(
+        peers.broadcast(last, token.theta, "final model", how=how, nbytes=nbytes)
+    )
+
+
+def release_start(peers: ProtocolContext, token: Token) -> None:
+    """Replace the token's model by its noised release, if the variant has one."""
+    claim = token.claim
     if claim.initial_noise_std > 0:
         # 2. theta_0 + clip(mean model - theta_0, R) is within 2R of any other.
         clipped = claim.variant.project_model(token.theta)
@@ -197,18 +217,6 @@ def walk_token(
         released = peers.release(clipped, token.certificate, part=claim.start)
         # 4. theta = theta_0 + R^2 / (R^2 + P s_0^2) * (released - theta_0).
         token.start_from(released)
-    # 5. theta -= rate * gradient on the holder's retain set.
-    for hop, holder in token.travel(watch):
-        if holder == route.source:
-            token.visit_requester(hop)  # the same step, unless alignment is changed
-        else:
-            token.descend(token.holder_gradient(holder, hop), hop)
-    # 6. All peers adopt the last model.
-    last, nbytes = int(route.holders[route.last]), peers.run.state.params[0].nbytes
-    how = token.protocol.dissemination
-    peers.adopt(
-        peers.broadcast(last, token.theta, "final model", how=how, nbytes=nbytes)
-    )
 
 
 def _outcome(peers: ProtocolContext, token: Token) -> Outcome:

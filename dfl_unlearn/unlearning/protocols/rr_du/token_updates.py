@@ -1,33 +1,28 @@
 """The token of RR-DU: the travelling model and the steps that its holders take."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from functools import cached_property
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.progress import counted
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
-    clip_rows,
     project_ball_,
 )
-from dfl_unlearn.models.curvature.objective_and_operators import Objective
-from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.loop_fallback import per_sample_gradients
-from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
+from dfl_unlearn.unlearning.batch_gradients import Rows
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
     requester_visit_direction,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
+from dfl_unlearn.unlearning.protocols.rr_du.step_rules import row_norms, scale_rows_
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 
@@ -37,8 +32,13 @@ Watch = Callable[[int, Tensor], None]
 class Token:
     """The travelling model and the steps that its holders take.
 
+    Whatever is clipped or noised for the certificate is float64 on the CPU. A neural
+    network that only relearns from the retain set travels in training's precision on
+    the run's device: that is post-processing of the initial release.
+
     Attributes:
-        theta: The model, ``(P,)`` float64; steps replace it.
+        theta: The model, ``(P,)``, float64 on the CPU before and after ``travel``;
+            steps replace it.
         start: The model with which ``travel`` began.
         messages: The messages of each hop, once it has ended.
     """
@@ -54,9 +54,9 @@ class Token:
         self._pace = pace = WalkSchedule.of(protocol, run, request)
         self.rule = pace.rule(protocol, run)
         as_trained = pace.origin is not None and not run.model.convex
-        dtype = run.state.params.dtype if as_trained else torch.float64
-        self._local = LocalGradients(peers, pace.rows, dtype)
-        self._scale = claim.scale
+        self._local = peers.gradients(exact=not as_trained)
+        self._scale, self._sizes = claim.scale, self._data.retained
+        self._retained: dict[int, Rows] = {}
         self._edge: list[bool] = []
         self._gradients = self._visits = 0
 
@@ -74,8 +74,15 @@ class Token:
         ``watch`` is called with each hop and the model after it; hop 0 is the start.
         """
         route, work = self.route, np.zeros(len(self.route.holders))
-        self.start, watch = self.theta.clone(), watch or (lambda hop, theta: None)
-        watch(0, self.theta)
+        self.start, local = self.theta.clone(), self._local
+
+        def report(hop: int) -> None:
+            if watch is not None:
+                watch(hop, self.theta.to(self.start))
+
+        report(0)
+        if local.uses_kernels and not self.claim.per_visit_noise_std > 0:
+            self.theta = self.theta.to(local.device, local.dtype)
         saved = frozenset() if route.faulty is None else route.faulty.kept
         copies = {0: deepcopy((self.theta, self.rule))}
         holders = counted(route.holders.tolist(), "random walk", "hops")
@@ -85,11 +92,12 @@ class Token:
             if hop and route.acts[hop]:
                 yield hop, holder
                 work[hop], self._gradients = self._gradients, 0
-                watch(hop, self.theta)
+                report(hop)
             if hop in saved:
                 copies[hop] = deepcopy((self.theta, self.rule))
         if route.faulty is not None:
             self.theta = copies[route.last][0]
+        self.theta = self.theta.to(self.start)
         peers, nbytes = self._peers, self.theta.nbytes * self.rule.vectors
         peers.transport.mark("charged")
         self.messages = route.send(peers.transport, nbytes, work)
@@ -100,8 +108,41 @@ class Token:
         self._visits += 1
         self._noised_requester_step(hop)
         if (radius := self.protocol.radius) is not None:
-            self._edge.append(float((self.theta - self.start).norm()) >= radius)
+            distance = float((self.theta - self.start.to(self.theta)).norm())
+            self._edge.append(distance >= radius)
             project_ball_(self.theta, radius, self.start)
+
+    @property
+    def has_plain_steps(self) -> bool:
+        """Whether every hop, also at the requester, descends on ``holder_gradient``."""
+        protocol, route = self.protocol, self.route
+        return (
+            protocol.alignment == "exact"
+            and protocol.radius is None
+            and protocol.max_visits is None
+            and not self.claim.per_visit_noise_std > 0
+            and not self._run.model.coupling
+            and route.faulty is None
+            and bool(route.acts.all())
+        )
+
+    @staticmethod
+    def travel_together(tokens: Sequence["Token"], watch: Watch) -> None:
+        """Take the steps of many tokens at once; nothing is counted or sent.
+
+        The tokens have ``has_plain_steps``, and differ only in their models and random
+        streams. ``watch`` is as in ``travel``, with models of shape ``(R, P)``. The
+        first token is used up.
+        """
+        batch, holders = tokens[0], np.stack([one.route.holders for one in tokens], 1)
+        batch.theta = torch.stack([one.theta for one in tokens])
+        watch(0, batch.theta)
+        for hop, peers in enumerate(holders[1:].tolist(), start=1):
+            pairs = zip(tokens, peers, strict=True)
+            rows = [one._draw_batch(peer, hop) for one, peer in pairs]
+            gradients = batch._local.means(batch.theta, rows)
+            batch.descend(batch._weight_(gradients, peers), hop)
+            watch(hop, batch.theta)
 
     def notes(self) -> tuple[str, ...]:
         """Return diagnostic notes on this walk."""
@@ -116,14 +157,17 @@ class Token:
 
     def holder_gradient(self, holder: int, hop: int) -> Tensor:
         """Return the weighted gradient of another holder's objective."""
-        if self._data.retained[holder] == 0:
-            return torch.zeros_like(self.theta)
-        gradient = self._retain_gradient(self.theta, holder, hop)
-        gradient = gradient + self._run.model.l2 * self.theta
+        return self._weight_(self._retain_gradient(self.theta, holder, hop), [holder])
+
+    def _weight_(self, gradient: Tensor, holders: list[int]) -> Tensor:
+        """Turn data gradients, ``(P,)`` or one row per holder, into directions."""
+        if l2 := self._run.model.l2:
+            gradient += l2 * self.theta
         # N p_v makes the mean over peers the global objective, and the route's weight
         # offsets how often this peer is visited.
-        gradient = self._clip(gradient * float(self._scale[holder]))
-        return gradient * float(self.route.weights[holder])
+        scales = [float(self._scale[v]) if self._sizes[v] else 0.0 for v in holders]
+        gradient = self._clip_(scale_rows_(gradient, scales))
+        return scale_rows_(gradient, [float(self.route.weights[v]) for v in holders])
 
     def _noised_requester_step(self, hop: int) -> None:
         claim, direction = self.claim, self._requester_direction(self.theta, hop)
@@ -162,13 +206,13 @@ class Token:
             protocol.alignment,
             retained,
             forgotten,
-            forgotten=stored - int(self._data.retained[source]),
+            forgotten=stored - int(self._sizes[source]),
             samples=stored,
             regularizer=self._run.model.l2 * theta,
         )
         direction = direction * float(self._scale[source])
         if protocol.alignment != "lightweight":
-            direction = self._clip(direction)
+            direction = self._clip_(direction)
         return direction * float(self.route.weights[source])
 
     def _visit_reads_forget_set(self, hop: int) -> bool:
@@ -187,125 +231,51 @@ class Token:
 
     def _mean_clipped_forget_gradient(self, theta: Tensor) -> Tensor:
         """Return the mean clipped gradient of the forget set."""
-        rows = torch.from_numpy(np.flatnonzero(self._request.mask(self._run.data)))
-        store, clip_norm = self._run.data.store, self.protocol.clip_norm
-        assert clip_norm is not None
+        rows = np.flatnonzero(self._request.mask(self._run.data))
+        assert self.protocol.clip_norm is not None
         self._gradients += len(rows)
-        total = clipped_gradient_sum(
-            self._run.model, store.inputs[rows], store.labels[rows], theta, clip_norm
-        )
-        return total / len(rows)
+        return self._local.clipped_sum(theta, rows, self.protocol.clip_norm) / len(rows)
 
     def _retain_gradient(self, theta: Tensor, peer: int, hop: int) -> Tensor:
         """Return a peer's retained gradient on its mini-batches, without l2."""
-        retained = int(self._data.retained[peer])
-        self._gradients += min(retained, self._pace.rows or retained)
-        return self._local.mean_data_gradient(theta, peer, hop)
+        rows = self._draw_batch(peer, hop)
+        self._gradients += len(rows)
+        if not len(rows):
+            return torch.zeros_like(theta)
+        if self._run.model.coupling:
+            name = self._request.request_id
+            masks = self._rng.torch("dropout", who=peer, request=name, round=hop)
+            return self._local.training_mean_(theta, rows, masks)
+        return self._local.mean(theta, rows)
 
-    def _clip(self, gradient: Tensor) -> Tensor:
+    def _draw_batch(self, peer: int, hop: int) -> Rows:
+        """Return the retained samples that a peer uses at a hop; there may be none."""
+        if peer not in self._retained:
+            own = self._data.rows(peer)
+            self._retained[peer] = own.start + np.flatnonzero(self._data.keep[own])
+        rows, most = self._retained[peer], self._pace.rows
+        if most is None or most >= len(rows):
+            return rows
+        name = self._request.request_id
+        draws = self._rng.numpy("method", who=peer, request=name, round=hop)
+        return draws.permutation(rows)[:most]
+
+    def _clip_(self, gradient: Tensor) -> Tensor:
         clip_norm = self.protocol.clip_norm
         if clip_norm is None:
             return gradient
-        return gradient * min(1.0, clip_norm / max(float(gradient.norm()), 1e-300))
+        factors = [min(1.0, clip_norm / max(x, 1e-300)) for x in row_norms(gradient)]
+        return scale_rows_(gradient, factors)
 
     def descend(self, direction: Tensor, hop: int) -> None:
         """Take a step of the rule against a direction."""
         factor = self._pace.factor(hop / len(self.route.holders))
-        direction[self._run.model.num_parameters :] = 0  # the running statistics
-        self.theta = self.theta - factor * self.rule.step(self.theta, direction)
+        if (model := self._run.model).statistics:
+            direction[..., model.num_parameters :] = 0
+        step = self.rule.step(self.theta, direction).mul_(factor)
+        self.theta = torch.sub(self.theta, step, out=step)
 
     @cached_property
     def certificate(self) -> Certificate:
         """What the walk's releases guarantee together."""
         return self.claim.certificate(self._run, self._request)
-
-
-class LocalGradients:
-    """Gradients on individual peers' retain sets."""
-
-    def __init__(
-        self, peers: ProtocolContext, rows: int | None, dtype: torch.dtype
-    ) -> None:
-        """Prepare mini-batches of at most ``rows`` samples per visit; None uses all.
-
-        Gradients are computed in ``dtype``, since convolutions are slow in float64.
-        """
-        self._model, self._data = model, data = peers.run.model, peers.retain
-        self._batch = peers.run.config.local.batch_size  # for coupled samples
-        self._rows, self._dtype = rows, dtype
-        self._rng, self._request_id = peers.rng, peers.request.request_id
-        self._all = Objective(
-            model=model,
-            inputs=data.store.inputs,
-            labels=data.store.labels,
-            weights=data.keep.astype(np.float64),
-        )
-        self._retained: dict[int, NDArray[np.int64]] = {}
-
-    def mean_data_gradient(self, theta: Tensor, peer: int, hop: int) -> Tensor:
-        """Return a visit's mean gradient without l2; 0 for an empty retain set."""
-        if peer not in self._retained:
-            own = self._data.rows(peer)
-            self._retained[peer] = own.start + np.flatnonzero(self._data.keep[own])
-        rows = self._retained[peer]
-        if len(rows) == 0:
-            return torch.zeros_like(theta)
-        if self._rows is not None and self._rows < len(rows):
-            generator = self._rng.numpy(
-                "method", who=peer, request=self._request_id, round=hop
-            )
-            rows = generator.permutation(rows)[: self._rows]
-        if self._model.coupling:
-            return self._training_gradient(theta, torch.from_numpy(rows), peer, hop)
-        if self._dtype != torch.float64:
-            at = torch.from_numpy(rows)
-            return self._gradient_sum(theta.to(self._dtype), at).double() / len(at)
-        return self._all.gradient_on(theta, rows).sub_(self._model.l2 * theta)
-
-    def _training_gradient(
-        self, theta: Tensor, rows: Tensor, peer: int, hop: int
-    ) -> Tensor:
-        """Return the mean gradient of training batches; update the statistics."""
-        model, store = self._model, self._data.store
-        leaf = theta.to(self._dtype, copy=True).requires_grad_()
-        masks = self._rng.torch(
-            "dropout", who=peer, request=self._request_id, round=hop
-        )
-        named = {k: v.detach().requires_grad_() for k, v in model.named(leaf).items()}
-        total = torch.zeros_like(theta)
-        for some in rows.tensor_split(-(-len(rows) // (self._batch or len(rows)))):
-            with dropout_enabled(masks):
-                loss = model.named_batch_loss(
-                    named, (store.inputs[some], store.labels[some])
-                )
-            parts = torch.autograd.grad(
-                loss, list(named.values()), materialize_grads=True
-            )
-            total.add_(
-                torch.cat([x.reshape(-1) for x in parts]), alpha=len(some) / len(rows)
-            )
-        theta[model.num_parameters :] = leaf.detach()[model.num_parameters :]
-        return total
-
-    def _gradient_sum(self, theta: Tensor, rows: Tensor) -> Tensor:
-        """Return the gradient sum of some samples in the dtype of ``theta``."""
-        store, total = self._data.store, torch.zeros_like(theta)
-        leaf = theta.detach().requires_grad_()
-        for some in rows.split(self._model.rows_at_a_time):
-            x, y = as_float_inputs(store.inputs[some], theta.dtype), store.labels[some]
-            y = y.to(theta.dtype) if y.is_floating_point() else y
-            loss = self._model.sample_losses(leaf, (x, y)).sum()
-            total += torch.autograd.grad(loss, leaf)[0]
-        return total
-
-
-def clipped_gradient_sum(
-    model: FlatModel, inputs: Tensor, labels: Tensor, theta: Tensor, clip_norm: float
-) -> Tensor:
-    """Return the sum of clipped per-sample data gradients, ``(P,)`` float64."""
-    total = torch.zeros_like(theta)
-    for x, y in zip(inputs.split(64), labels.split(64), strict=True):
-        y = y.double() if y.is_floating_point() else y
-        gradients, _ = per_sample_gradients(model, theta, x, y)
-        total += clip_rows(gradients, clip_norm)[0].sum(0)
-    return total

@@ -1,0 +1,245 @@
+"""Gradients that a protocol takes itself, by the engine's kernels on the run's device.
+
+Version 0.2.0 and earlier took them by autograd on the CPU. A long walk amplifies the
+difference in rounding, so their attempts are repeated within ``earlier_arithmetic``.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cached_property
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.arrays import as_float_inputs, gather_rows_as_floats
+from dfl_unlearn.accounting.noise.clip_and_add_noise import clip_rows
+from dfl_unlearn.engine.device import deterministic_device, device_of
+from dfl_unlearn.engine.kernels.autograd import ModuleGradient
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.batched_linear_mlp import (
+    StackedKernel,
+    _activation_derivative,
+    _stacked_parameter_view,
+    losses_and_output_gradients,
+)
+from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
+from dfl_unlearn.engine.kernels.interface import StepRule
+from dfl_unlearn.engine.kernels.loops.gradient_check import LOOPS
+from dfl_unlearn.engine.kernels.per_peer_loop import PeerGradient
+from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
+from dfl_unlearn.models.curvature.objective_and_operators import Objective
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.loop_fallback import per_sample_gradients
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
+
+Rows = NDArray[np.int64]
+
+_CPU = torch.device("cpu")
+_CLIPPED_ROWS = 64  # samples whose gradients are in memory at once
+_EARLIER: ContextVar[bool] = ContextVar("earlier arithmetic", default=False)
+
+
+@contextmanager
+def earlier_arithmetic(applies: bool = True) -> Iterator[None]:
+    """Make protocols compute as version 0.2.0 did: without kernels, on the CPU."""
+    token = _EARLIER.set(applies)
+    try:
+        yield
+    finally:
+        _EARLIER.reset(token)
+
+
+def protocol_device(run: TrainedRun) -> torch.device:
+    """Return the device on which protocols differentiate the run's model."""
+    return _CPU if _EARLIER.get() else device_of(run.config)
+
+
+class BatchGradients:
+    """Gradients of the data term on samples of a run's store, without l2.
+
+    ``rows`` are indices of the store, at least one. Parameters have shape ``(P,)`` and
+    any dtype and device; the gradient has the same.
+
+    Attributes:
+        dtype: The precision of the computation.
+        device: Where it runs. A linear model stays on the CPU, where a batch takes less
+            time than its transfer.
+        uses_kernels: Whether the engine's kernels are used where they apply.
+    """
+
+    def __init__(self, run: TrainedRun, *, exact: bool) -> None:
+        """Compute as training does, or if ``exact`` in float64 and without kernels."""
+        self._run, self._model, self._store = run, run.model, run.data.store
+        trained = run.state.params.dtype if _EARLIER.get() else run.config.torch_dtype
+        self.dtype = torch.float64 if exact else trained
+        linear = run.model.convex and run.model.structure is not None
+        self.device = _CPU if linear else protocol_device(run)
+        self.uses_kernels = not (exact or _EARLIER.get())
+        self._stack = run.model.perceptron if self.device == _CPU else None
+
+    def mean(self, params: Tensor, rows: Rows) -> Tensor:
+        """Return the mean gradient of the samples, in evaluation mode."""
+        model, on_cpu = self._model, self.device == _CPU
+        if self.uses_kernels and self._stack is not None:
+            if len(rows) > model.rows_at_a_time:
+                return self.means(params[None], [rows])[0]
+            batch = Batch(rows[None], np.full((1, len(rows)), 1 / len(rows)))
+            theta = params.detach().to(self.dtype)[None]
+            return self._stacked.gradients(theta, batch)[0].to(params)
+        if on_cpu and not self.uses_kernels and self.dtype == torch.float64:
+            gradient = self._objective.gradient_on(params, rows)
+            return gradient.sub_(model.l2 * params).to(params)
+        with deterministic_device(self.device):
+            row = self._row.copy_(params.detach())
+            total = torch.zeros_like(row)
+            for some in torch.from_numpy(rows).split(model.rows_at_a_time):
+                total += self._sum(row, *self._samples(some))
+            return total.to(params) / len(rows)
+
+    def means(self, params: Tensor, rows: Sequence[Rows]) -> Tensor:
+        """Return ``mean`` for k models ``(k, P)``, each on its own samples, if any.
+
+        Linear models and MLPs are batched, which may change the last bits.
+        """
+        if self._stack is None:
+            zero = torch.zeros_like(params[0])
+            pairs = zip(params, rows, strict=True)
+            return torch.stack([self.mean(*p) if len(p[1]) else zero for p in pairs])
+        sizes = np.array([len(own) for own in rows])[:, None]
+        filled = np.arange(sizes.max()) < sizes
+        used = np.concatenate(rows)
+        index = np.empty(filled.shape, dtype=np.int64)
+        index[filled], index[~filled] = used, used[:1]  # padding has the weight 0
+        weights, theta = filled / np.maximum(sizes, 1), params.detach().to(self.dtype)
+        total, most = torch.zeros_like(theta), self._model.rows_at_a_time
+        together = max(1, most // max(1, index.shape[1]))
+        for first in range(0, len(params), together):
+            models = slice(first, first + together)
+            for slot in range(0, index.shape[1], most):
+                part = models, slice(slot, slot + most)
+                batch = Batch(index[part], weights[part])
+                total[models] += self._stacked.gradients(theta[models], batch)
+        return total.to(params)
+
+    def training_mean_(
+        self, params: Tensor, rows: Rows, masks: torch.Generator
+    ) -> Tensor:
+        """Return the mean gradient of training batches, for coupled samples.
+
+        The running statistics in ``params`` are updated; ``masks`` draws the dropout.
+        """
+        model, size = self._model, self._run.config.local.batch_size or len(rows)
+        store, first = self._store, model.num_parameters
+        with deterministic_device(self.device):
+            row = params.detach().to(self.device, self.dtype, copy=True)
+            named = {
+                k: v.detach().requires_grad_() for k, v in model.named(row).items()
+            }
+            total = torch.zeros_like(params)
+            for some in torch.from_numpy(rows).tensor_split(-(-len(rows) // size)):
+                with dropout_enabled(masks):
+                    loss = model.named_batch_loss(
+                        named, (store.inputs[some], store.labels[some])
+                    )
+                parts = torch.autograd.grad(
+                    loss, list(named.values()), materialize_grads=True
+                )
+                flat = torch.cat([part.reshape(-1) for part in parts])
+                total.add_(flat.to(total.device), alpha=len(some) / len(rows))
+            params[first:] = row[first:].to(params)
+        return total
+
+    def clipped_sum(self, params: Tensor, rows: Rows, clip_norm: float) -> Tensor:
+        """Return the sum of the samples' gradients, each clipped to an L2 norm."""
+        with deterministic_device(self.device):
+            row = params.to(self.device, self.dtype)
+            total = torch.zeros_like(row)
+            for some in torch.from_numpy(rows).split(_CLIPPED_ROWS):
+                each, _ = per_sample_gradients(self._model, row, *self._samples(some))
+                total += clip_rows(each, clip_norm)[0].sum(0)
+            return total.to(params)
+
+    def _samples(self, rows: Tensor) -> tuple[Tensor, Tensor]:
+        x, y = (
+            a[rows].to(self.device) for a in (self._store.inputs, self._store.labels)
+        )
+        y = y.to(self.dtype) if y.is_floating_point() else y
+        return as_float_inputs(x, self.dtype), y
+
+    def _sum(self, row: Tensor, x: Tensor, y: Tensor) -> Tensor:
+        """Return the gradient sum of one forward pass."""
+        if self._kernel is None:
+            leaf = row.detach().requires_grad_()
+            loss = self._model.sample_losses(leaf, (x, y)).sum()
+            return torch.autograd.grad(loss, leaf)[0]
+        gradient = torch.empty_like(row)
+        self._kernel(row, x, y, row.new_ones(len(y)), gradient)
+        return gradient
+
+    @cached_property
+    def _row(self) -> Tensor:
+        """The parameters; a kernel binds its module to this buffer only once."""
+        return torch.empty(self._model.size, dtype=self.dtype, device=self.device)
+
+    @cached_property
+    def _kernel(self) -> PeerGradient | None:
+        run, model = self._run, self._model
+        if not self.uses_kernels or type(model) is not FlatModel or model.coupling:
+            return None
+        if self.device == _CPU and model.convolutions is not None:
+            return ConvolutionGradient(model.convolutions, self.dtype)
+        name = run.info.get("arithmetic", {}).get("kernel")
+        special = name in LOOPS and run.config.precision == "full"
+        name = continuation_config(run).kernel if special else "loop"
+        return LOOPS.get(name, ModuleGradient)(model, self._row)
+
+    @cached_property
+    def _stacked(self) -> "_StackedGradients":
+        stack, store = self._stack, self._store
+        assert stack is not None
+        rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None)
+        return _StackedGradients(
+            stack, rule, inputs=store.inputs, labels=store.labels, dtype=self.dtype
+        )
+
+    @cached_property
+    def _objective(self) -> Objective:
+        store = self._store
+        return Objective(
+            model=self._model,
+            inputs=store.inputs,
+            labels=store.labels,
+            weights=np.ones(len(store)),
+        )
+
+
+class _StackedGradients(StackedKernel):
+    """The forward and backward passes of the ``stacked`` kernel, without its step."""
+
+    @np.errstate(all="ignore")  # a diverged model is rejected with the outcome
+    def gradients(self, params: Tensor, batch: Batch) -> Tensor:
+        """Return the gradients of k weighted batches; both tensors are ``(k, P)``."""
+        theta, last = params.numpy(), self._layers[-1]
+        x = self._buffer("x", 0, (batch.index.size, self._inputs.shape[1]))
+        gather_rows_as_floats(self._inputs, batch.index.reshape(-1), x)
+        acts = [x.reshape(*batch.index.shape, -1)]
+        for depth, layer in enumerate(self._layers):
+            acts.append(self._forward(theta, layer, depth, acts[-1]))
+        plain = last.activation == "none"
+        slope = None if plain else _activation_derivative(last, acts[-1])
+        _, delta = losses_and_output_gradients(
+            self._loss, acts.pop(), self._labels[batch.index], batch.weights
+        )
+        if slope is not None:
+            delta *= slope
+        deltas = self._layer_output_gradients(theta, acts, delta)
+        gradient = np.empty(theta.shape, dtype=theta.dtype)
+        for layer, d, inputs in zip(self._layers, deltas, acts, strict=True):
+            weight = _stacked_parameter_view(gradient, layer.weight)
+            np.matmul(d.transpose(0, 2, 1), inputs, out=weight)
+            if layer.bias is not None:
+                d.sum(axis=1, out=_stacked_parameter_view(gradient, layer.bias))
+        return torch.from_numpy(gradient)
