@@ -177,7 +177,12 @@ class _ManyRunAudit:
             trees, progress_counter(self._progress, "training", len(trees))
         )
         unlearned = map_replicas(
-            "unlearning", worlds.unlearned, params, trees, self._progress
+            "unlearning",
+            worlds.unlearned,
+            params,
+            trees,
+            self._progress,
+            together=getattr(worlds, "unlearned_together", None),
         )
         reference = worlds.noised_release(
             self._target.expand_as(params),

@@ -23,6 +23,7 @@ from dfl_unlearn.engine.rounds.global_objective import network_objective
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.evaluation.audits.references.replica_cache import trained_replicas
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     ExactTarget,
     minimizer_or_fixed_point,
@@ -32,7 +33,6 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
 from dfl_unlearn.evaluation.audits.result import AuditClaim
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 from dfl_unlearn.unlearning.support import run_check
 
@@ -105,6 +105,9 @@ class AuditSetting:
 
 class AuditExperiment(Protocol):
     """The adversary's observations of the unlearned and the reference models.
+
+    An optional ``unlearned_together(params, trees)`` returns ``unlearned`` for a block
+    of replicas, or None.
 
     Attributes:
         setting: The run and request under audit.
@@ -222,9 +225,7 @@ class ReplicatedExperiment:
         progress: Callable[[int], None] | None = None,
     ) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
-        return retrain_replicas_from_scratch(
-            self.setting.run, trees, progress=progress
-        ).params
+        return trained_replicas(self.setting.run, trees, progress)
 
     def before(self) -> Tensor:
         """Return the exact target on all data, shape ``(N, P)`` float64."""

@@ -18,6 +18,7 @@ from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     reference_noise,
     run_once_for_guarantee,
 )
+from dfl_unlearn.evaluation.audits.references.replica_cache import trained_replicas
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     ExactTarget,
     retain_set_of,
@@ -60,10 +61,7 @@ class NoisyFineTuneExperiment:
         progress: Callable[[int], None] | None = None,
     ) -> Tensor:
         """Return the trained models of replicas, shape ``(R, N, P)``."""
-        found = retrain_replicas_from_scratch(
-            self.setting.run, trees, progress=progress
-        )
-        return self._to_ball_units(found.params)
+        return self._to_ball_units(trained_replicas(self.setting.run, trees, progress))
 
     def before(self) -> Tensor:
         """Return the audited run's models, ``(N, P)``."""

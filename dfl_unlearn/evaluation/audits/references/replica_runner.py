@@ -14,6 +14,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import AuditSetting
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.tracing.independent_trainings import BLOCK_REPLICAS
 
 Progress = Callable[[str, int, int], None]
 """Progress callback, called with the stage, the replicas done and their total."""
@@ -83,17 +84,29 @@ def map_replicas(
     params: Tensor,
     trees: Sequence[RngTree],
     progress: Progress = no_progress,
+    *,
+    together: Callable[[Tensor, Sequence[RngTree]], Tensor | None] | None = None,
 ) -> Tensor:
-    """Apply ``act`` to each replica's models ``(R, N, P)``; return ``(R, S, P)``."""
-    told, found = progress_counter(progress, stage, len(trees)), []
-    for index, (rows, tree) in enumerate(zip(params, trees, strict=True)):
+    """Apply ``act`` to each replica's models ``(R, N, P)``; return ``(R, S, P)``.
+
+    ``together`` does the same for a block of replicas, or returns None. It is not asked
+    again after that.
+    """
+    advance, results = progress_counter(progress, stage, len(trees)), list[Tensor]()
+    while together is not None and len(results) < len(trees):
+        some = slice(len(results), len(results) + BLOCK_REPLICAS)
+        if (block := together(params[some], trees[some])) is None:
+            break
+        results += block
+        advance(len(block))
+    for index in range(len(results), len(trees)):
         try:
-            found.append(act(rows, tree))
+            results.append(act(params[index], trees[index]))
         except ResidualExceedsCapError as error:
             raise ResidualExceedsCapError(
-                f"replica {index} ({tree.seed}): {error}; a rejection is public, so "
-                "every replica must pass: leave a larger margin between the training "
-                "residual and its bound"
+                f"replica {index} ({trees[index].seed}): {error}; a rejection is "
+                "public, so every replica must pass: leave a larger margin between the "
+                "training residual and its bound"
             ) from error
-        told(1)
-    return torch.stack(found)
+        advance(1)
+    return torch.stack(results)

@@ -1,7 +1,13 @@
-"""Audit of RR-DU; the reference is the same token walk from the exact minimizer."""
+"""Audit of RR-DU; the reference is the same token walk from the exact minimizer.
+
+Where the variant allows it, the token's own steps are taken for a block of replicas at
+once. ``RrDu.unlearn`` is also executed on one replica of every unlearned block; unless
+its path is the same, every remaining replica executes it.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import islice
 
 import numpy as np
 import torch
@@ -10,6 +16,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.progress import counted
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.evaluation.audits.references.experiment_interface import (
     AuditSetting,
     ReplicatedExperiment,
@@ -22,12 +29,19 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     minimizer_or_fixed_point,
 )
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.tracing.independent_trainings import BLOCK_REPLICAS
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
-from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu, walk_token
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import (
+    RrDu,
+    release_start,
+    walk_token,
+)
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token, Watch
+from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import prepare_token
 
 _PATH_NUMBERS = 48  # number of values of a token's path that the distinguisher sees
+_ROUNDING = 1e-9  # relative difference between a batched and a single walk
 
 
 @audits.register("rr-du")
@@ -69,27 +83,73 @@ class TokenWalkExperiment(ReplicatedExperiment):
         self.protocol.unlearn(view, self.setting.request, tree, watch=path)
         return path.points()
 
+    def unlearned_together(
+        self, params: Tensor, trees: Sequence[RngTree]
+    ) -> Tensor | None:
+        """Return ``unlearned`` of many replicas, or None if each must run alone."""
+        if type(self.protocol) is not RrDu:  # a subclass may do anything
+            return None
+        walks = []
+        for rows, tree in zip(params, trees, strict=True):
+            view = self.setting.view(rows, tree)
+            peers = ProtocolContext(self.protocol, view, self.setting.request, tree)
+            try:
+                walks.append((peers, prepare_token(self.protocol, peers)))
+            except ResidualExceedsCapError:  # alone, the replica is named in the error
+                return None
+        if (paths := self._walk_together(walks)) is None:
+            return None
+        alone = self.unlearned(params[0], trees[0])
+        agree = (paths[0] - alone).norm(dim=1) <= _ROUNDING * alone.norm(dim=1)
+        return paths if bool(agree.all()) else None
+
     def noised_release(
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
     ) -> Tensor:
         """Return token paths from other starting points, without the forget set."""
-        paths = []
-        walks = counted(trees, "comparison walks", "replicas")
-        for rows, tree in zip(starts, walks, strict=True):
-            view = self.setting.view(rows, tree, seen=False)
-            view = replace(view, state=PeerState(params=rows, round=view.state.round))
-            route = self.protocol.route(view, self.setting.request)
-            claim = self._claim
-            if claim.per_visit_noise_std > 0:  # calibrated to the number of visits
-                claim = Claim.of(self.protocol, self._base, self.setting.request, route)
-            claim = replace(claim, start=replace(claim.start, noise_std=noise_std))
-            peers = ProtocolContext(self.protocol, view, self.setting.request, tree)
-            token = _RetainOnlyToken(self.protocol, peers, route, claim)
-            token.certificate = self._certificate  # the altered noise has none
-            path = _TokenPathRecorder(self._hops)
-            walk_token(peers, token, path)
-            paths.append(path.points())
+        paths: list[Tensor] = []
+        replicas = zip(
+            starts, counted(trees, "comparison walks", "replicas"), strict=True
+        )
+        while block := list(islice(replicas, BLOCK_REPLICAS)):
+            walks = [
+                self._reference_walk(rows, noise_std, tree) for rows, tree in block
+            ]
+            if (together := self._walk_together(walks)) is not None:
+                paths += together
+                continue
+            for peers, token in walks:
+                walk_token(peers, token, path := _TokenPathRecorder(self._hops))
+                paths.append(path.points())
         return torch.stack(paths)
+
+    def _walk_together(
+        self, walks: list[tuple[ProtocolContext, Token]]
+    ) -> Tensor | None:
+        """Return the paths ``(R, S, P)``, or None if the steps cannot be batched."""
+        if not all(token.has_plain_steps for _, token in walks):
+            return None
+        for peers, token in walks:
+            release_start(peers, token)
+        path = _TokenPathRecorder(self._hops)
+        Token.travel_together([token for _, token in walks], path)
+        return path.points().transpose(0, 1)
+
+    def _reference_walk(
+        self, rows: Tensor, noise_std: float, tree: RngTree
+    ) -> tuple[ProtocolContext, Token]:
+        """Return the peers and the token of one replica, before its release."""
+        view = self.setting.view(rows, tree, seen=False)
+        view = replace(view, state=PeerState(params=rows, round=view.state.round))
+        route = self.protocol.route(view, self.setting.request)
+        claim = self._claim
+        if claim.per_visit_noise_std > 0:  # calibrated to the number of visits
+            claim = Claim.of(self.protocol, self._base, self.setting.request, route)
+        claim = replace(claim, start=replace(claim.start, noise_std=noise_std))
+        peers = ProtocolContext(self.protocol, view, self.setting.request, tree)
+        token = _RetainOnlyToken(self.protocol, peers, route, claim)
+        token.certificate = self._certificate  # the altered noise has none
+        return peers, token
 
     def models_at_release(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return the noised starting point before projection onto the public ball."""
@@ -136,7 +196,7 @@ class _TokenPathRecorder:
         self._last = theta
 
     def points(self) -> Tensor:
-        """Return the models, ``(S, P)``; a walk that ended early repeats its last."""
+        """Return the models, ``(S, ..., P)``; a shorter walk repeats its last."""
         self._fill_until(self._hops[-1] + 1)
         return torch.stack(self._kept)
 
