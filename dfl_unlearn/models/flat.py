@@ -548,7 +548,16 @@ class FlatModel:
             followed by the running statistics.
         """
         segments = self.segments | dict(self.statistics.segments)
-        return {name: segment.view(params) for name, segment in segments.items()}
+        if not params.requires_grad:
+            return {name: segment.view(params) for name, segment in segments.items()}
+        # The backward pass of each slice would fill and add a vector of all parameters.
+        # Autograd forbids writing to an ordinary view of a split, as a module does that
+        # limits the norm of its own weights.
+        parts = params.split([segment.size for segment in segments.values()], dim=-1)
+        return {
+            name: torch.ops.aten._unsafe_view(part, params.shape[:-1] + segment.shape)
+            for (name, segment), part in zip(segments.items(), parts, strict=True)
+        }
 
     def predict(self, params: Tensor, inputs: Tensor) -> Tensor:
         """Return the model's outputs for one parameter vector.

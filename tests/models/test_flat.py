@@ -14,6 +14,7 @@ from oracles.convex_sets import (
 from torch import nn
 from torch.func import functional_call, grad, jacrev, vmap
 from torch.nn import functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from dfl_unlearn import simulate
 from dfl_unlearn.data.forget import ForgetRequest
@@ -526,3 +527,35 @@ def test_a_sequence_that_repeats_a_layer_is_not_taken_for_a_shorter_one():
     assert not FlatModel(nn.Sequential(layer, layer), "cross-entropy").convex
     rectified = nn.Sequential(layer, relu, nn.Linear(3, 3), relu)
     assert FlatModel(rectified, "cross-entropy").structure is None
+
+
+def test_a_gradient_allocates_a_few_flat_vectors_however_many_tensors_there_are():
+    model = FlatModel.from_module(
+        nn.Sequential(*(nn.Linear(3, 3) for _ in range(20))), "cross-entropy"
+    )
+    leaf = draw(model.size).requires_grad_()
+    loss = model.sample_losses(leaf, (draw(5, 3), classes(5, 3))).sum()
+    vectors = []
+
+    class Counting(TorchDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            result = func(*args, **kwargs or {})
+            vectors.append(getattr(result, "shape", None) == leaf.shape)
+            return result
+
+    with Counting():
+        torch.autograd.grad(loss, leaf)
+    assert 1 <= sum(vectors) <= 2
+
+
+def test_a_module_may_write_to_its_weights_while_they_are_differentiated():
+    module = nn.Sequential(
+        nn.Embedding(6, 4, max_norm=0.1), nn.Flatten(), nn.Linear(8, 3)
+    ).double()
+    model = FlatModel.from_module(module, "cross-entropy")
+    tokens, labels = classes(10, 6).view(5, 2), classes(5, 3)
+    leaf = model.start.double().requires_grad_()
+    model.sample_losses(leaf, (tokens, labels)).sum().backward()
+    F.cross_entropy(module(tokens), labels, reduction="sum").backward()
+    expected = torch.cat([part.grad.flatten() for part in module.parameters()])
+    torch.testing.assert_close(leaf.grad, expected)
