@@ -17,6 +17,7 @@ from typing import Any, Protocol, cast, get_args
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call
+from torch.nn import functional
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
@@ -99,6 +100,7 @@ from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     LinearStack,
     LossName,
     Segment,
+    has_forward_hooks,
     recognize_linear_stack,
     recognize_perceptron,
 )
@@ -1035,18 +1037,35 @@ class FlatModel:
     def _call_module(self, own: Mapping[str, Tensor], features: Tensor) -> Tensor:
         """Run the module on parameters and buffers; outputs have the input dtype."""
         if features.dtype != torch.float64:
-            answer = functional_call(self._module, dict(own), features)
-            return self._cast_outputs(answer, features)
+            return self._cast_outputs(self._forward(own, features), features)
         if not self.only_float32:
             try:
-                answer = functional_call(self._module, dict(own), features)
-                return self._cast_outputs(answer, features)
+                return self._cast_outputs(self._forward(own, features), features)
             except RuntimeError as error:
                 if not is_dtype_error(error):
                     raise
         found = call_in_float32(self._module, own, features)
         self.only_float32 = True
         return found
+
+    def _forward(self, own: Mapping[str, Tensor], x: Tensor) -> Any:
+        """Return what the module returns with these parameters and buffers.
+
+        Swapping them into an MLP takes longer than its arithmetic, so its layers are
+        applied directly, unless a hook observes them.
+        """
+        module = self._module
+        if self.structure is None or any(map(has_forward_hooks, module.modules())):
+            return functional_call(module, dict(own), x)
+        for name, layer in list(module.named_children()) or [("", module)]:
+            if type(layer) is nn.Linear:
+                prefix = name and f"{name}."
+                x = functional.linear(
+                    x, own[f"{prefix}weight"], own.get(f"{prefix}bias")
+                )
+            else:
+                x = layer(x)
+        return x
 
     def _cast_outputs(self, answer: Any, like: Tensor) -> Tensor:
         """Cast the logits to the input dtype, and record whether that was needed."""

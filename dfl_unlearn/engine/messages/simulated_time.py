@@ -24,7 +24,8 @@ time plus twice its access latency. The server replies once the last message has
 arrived.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
 
 Floats = NDArray[np.float64]
 Index = NDArray[np.int64]
+
+_NARROW_STEP = 32  # with fewer messages per step, a Python loop is faster than NumPy
 
 
 class PeerClocks:
@@ -83,6 +86,14 @@ class PeerClocks:
         leave = self.now if leave is None else leave
         arrivals = leave[links.sources] + ways  # uses the clocks before the step
         np.maximum.at(self.now, links.targets, arrivals)
+
+    def relay(self, messages: Iterable[tuple[int, int, float]]) -> None:
+        """Deliver messages one after the other: sender, receiver and transit time."""
+        now = self.now.tolist()
+        for source, target, way in messages:
+            if (arrival := now[source] + way) > now[target]:
+                now[target] = arrival
+        self.now[:] = now
 
     def exchange_with_server(
         self, sources: Index, targets: Index, nbytes: float
@@ -271,16 +282,7 @@ def simulated_unlearning_seconds(
     if rest := unattributed_sample_gradients(log, n, samples, rounding):
         clocks.work(np.array([rest]), np.array([requester]))
     # Cache transit times: a token reuses a few edges, and all-reduces repeat.
-    timed: dict[object, tuple[object, list[tuple[CommunicationStep, Floats]]]] = {}
-
-    def timing(
-        sources: Index, targets: Index, nbytes: int
-    ) -> tuple[CommunicationStep, Floats]:
-        ways = pace.transit_times(CommunicationStep(sources, targets, n), nbytes)
-        return CommunicationStep(
-            sources, targets, n
-        ), ways  # a new Step omits the N cached fan_out values
-
+    timed: dict[object, tuple[object, Callable[[], None]]] = {}
     for event in log.timeline():
         if not isinstance(event, Transfer):
             clocks.work(event[1], event[0])
@@ -292,13 +294,35 @@ def simulated_unlearning_seconds(
         if event in paced:
             continue
         way = event.pattern, event.nbytes, event.passage
-        link = way if event.passage is None and len(way[0].senders) == 1 else None
+        repeats = len(way[0].senders) == 1 or len(way[0].steps) > 1
+        link = way if event.passage is None and repeats else None
         if link not in timed or timed[link][0] != way:
-            steps = [timing(*edges, event.nbytes) for edges in event.delivered_steps()]
-            timed[link] = way, steps
-        for links, ways in timed[link][1]:
-            clocks.send(links, ways)
+            timed[link] = way, _delivery(clocks, event)
+        timed[link][1]()
     return clocks.end + sum(part.seconds for part in log.paced)
+
+
+def _delivery(clocks: PeerClocks, transfer: Transfer) -> Callable[[], None]:
+    """Return the function that advances the clocks by a transfer between peers."""
+    n, edges = len(clocks.now), transfer.delivered_steps()
+    ways = [
+        clocks.pace.transit_times(CommunicationStep(*ends, n), transfer.nbytes)
+        for ends in edges
+    ]
+    # Messages can take turns if no peer both sends and receives in a step.
+    narrow = len(edges) > 1 and sum(map(len, ways)) < _NARROW_STEP * len(edges)
+    if narrow and all(set(s.tolist()).isdisjoint(t.tolist()) for s, t in edges):
+        columns = (
+            np.concatenate(x).tolist() for x in (*zip(*edges, strict=True), ways)
+        )
+        return partial(clocks.relay, list(zip(*columns, strict=True)))
+    steps = [CommunicationStep(*ends, n) for ends in edges]  # without N cached fan-outs
+
+    def deliver() -> None:
+        for links, transit in zip(steps, ways, strict=True):
+            clocks.send(links, transit)
+
+    return deliver
 
 
 forward_moved_names(__name__)

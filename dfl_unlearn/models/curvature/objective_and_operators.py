@@ -143,12 +143,11 @@ class Objective:
         ``rows`` samples are drawn with replacement, in proportion to their weights.
         They get equal weights with the same total.
         """
-        total = float(self.weights.sum())
-        drawn = generator.choice(len(self.weights), rows, p=self.weights / total)
-        at = torch.from_numpy(drawn)
+        total, ends = self._total_and_cumulative_shares
+        at = torch.from_numpy(ends.searchsorted(generator.random(rows), side="right"))
         return Objective(
             model=self.model,
-            inputs=self.inputs[at],
+            inputs=self.inputs.index_select(0, at.to(self.inputs.device)),
             labels=self.labels[at],
             weights=np.full(rows, total / rows),
         )
@@ -156,6 +155,13 @@ class Objective:
     def hessian(self, theta: Tensor, *, damping: float = 0.0) -> "HessianOperator":
         """Return the Hessian at theta plus ``damping`` times the identity."""
         return HessianOperator(objective=self, theta=theta.double(), damping=damping)
+
+    @cached_property
+    def _total_and_cumulative_shares(self) -> tuple[float, NDArray[np.float64]]:
+        """Rounded as in ``Generator.choice``, which drew the batches of stored runs."""
+        total = float(self.weights.sum())
+        ends = (self.weights / total).cumsum()
+        return total, ends / ends[-1]
 
     @cached_property
     def _only_linear_layer(self) -> LinearLayer | None:

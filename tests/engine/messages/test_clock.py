@@ -27,7 +27,7 @@ from dfl_unlearn.engine.messages.simulated_time import (
     sample_gradients_per_round,
     simulated_unlearning_seconds,
 )
-from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
+from dfl_unlearn.engine.messages.transport import HEADER_BYTES, MessageLog, Transport
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import InvalidArgumentError
@@ -279,6 +279,33 @@ def test_a_link_that_is_passed_again_takes_the_time_of_each_message():
     ways = sum(L + (size + HEADER_BYTES) / 1000.0 for size in sizes)
     seconds = simulated_unlearning_seconds(transport.log, pace, samples=0, requester=0)
     np.testing.assert_allclose(seconds, 2 * ways, rtol=1e-12)
+
+
+@pytest.mark.parametrize("graph", [nx.cycle_graph(9), nx.star_graph(70)])
+def test_all_reduces_take_the_time_of_their_steps_and_are_timed_once(
+    graph, monkeypatch
+):
+    n, stepwise = len(graph), MessageLog()
+    transport, pace = Transport(Topology.from_graph(graph)), UNLIKE.pace(n, RngTree(0))
+    for work in np.random.default_rng(0).random((10, n)):
+        for size in (4, 900):
+            transport.work(work)
+            transport.all_reduce("sum", size, 3)
+    for event in transport.log.events():
+        if len(event) == 2:
+            stepwise.work(*event)
+        else:
+            stepwise.append("sum", *event)
+    expected = simulated_unlearning_seconds(stepwise, pace, samples=0, requester=0)
+    timed, transit_times = [], type(pace).transit_times
+    monkeypatch.setattr(
+        type(pace),
+        "transit_times",
+        lambda *args: timed.append(1) or transit_times(*args),
+    )
+    seconds = simulated_unlearning_seconds(transport.log, pace, samples=0, requester=0)
+    assert seconds == expected
+    assert len(timed) == transport.log.steps / 10
 
 
 def test_work_that_no_step_is_told_of_is_the_requesters_and_comes_first():

@@ -235,3 +235,12 @@ def test_attention_is_differentiated_twice():
     )
     fisher = EmpiricalFisher(objective=objective, theta=theta)
     torch.testing.assert_close(fisher @ along, each.T @ (each @ along) / 5)
+
+
+def test_batches_are_those_that_numpy_draws_by_weight():
+    weights = 3 * weighted()
+    objective = objective_of(model_of("mlp"), weights)
+    ours, theirs = np.random.default_rng(2), np.random.default_rng(2)
+    for rows in (1, 500):
+        drawn = theirs.choice(len(weights), rows, p=weights / weights.sum())
+        assert objective.batch(ours, rows).inputs.equal(DATA.store.inputs[drawn])
