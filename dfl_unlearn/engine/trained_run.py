@@ -61,6 +61,7 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     History,
     local_test_scores,
 )
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.run_events import EVENTS, TRAINS, RunEvent, current_certificates
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
@@ -461,7 +462,8 @@ class TrainedRun:
         Returns:
             Accuracies, or negative mean squared errors for regression, shape ``(N,)``.
         """
-        return local_test_scores(self.model, self.state.params, self.data)
+        with on_run_device(self.config):
+            return local_test_scores(self.model, self.state.params, self.data)
 
     def replaced(self, **changes: Any) -> "TrainedRun":
         """Return a copy with the given fields replaced.

@@ -29,6 +29,7 @@ from dfl_unlearn.data.subsampled_test_set import (
 )
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.scoring.inference import BLOCK_ROWS, Predictor, row_blocks
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
 from dfl_unlearn.engine.state import PeerState
@@ -49,6 +50,7 @@ from dfl_unlearn.evaluation.tables.metric_table import (
 )
 from dfl_unlearn.evaluation.tables.row_schema import validate_row
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Outcome, format_settings
 
@@ -401,10 +403,13 @@ class EvaluationView:
                 losses = model.losses_of(found.flatten(0, 1), labels)
                 out[:, rows] = losses.view(self.n, -1)
             return out
+        params = offloaded(params)
         for at in range(0, len(batch), BLOCK_ROWS):  # the loss needs the raw outputs
             rows = slice(at, at + BLOCK_ROWS)
-            part = as_float_inputs(batch.inputs[rows], params.dtype), batch.labels[rows]
-            out[:, rows] = torch.stack([model.sample_losses(x, part) for x in params])
+            inputs = as_float_inputs(batch.inputs[rows].to(params.device), params.dtype)
+            part = inputs, batch.labels[rows]
+            losses = torch.stack([model.sample_losses(x, part) for x in params])
+            out[:, rows] = losses.cpu()
         return out
 
     @cached_property
@@ -661,6 +666,7 @@ def _evaluate_view(
     told = time.monotonic()
     with (
         limited_threads(outcome.run.config.threads),
+        on_run_device(outcome.run.config),
         phase(f"metrics of {outcome.label}", len(ordered)) as progress,
     ):
         for k, name in enumerate(ordered, 1):

@@ -38,6 +38,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -381,7 +382,8 @@ def _shadow_data_and_request(
 
 def _target_scores(state: PeerState, run: TrainedRun, targets: Targets) -> Floats:
     """Return every peer's logit scores of the targets, shape ``(N, 2k)``."""
-    logits = Predictor(run.model, state.params)(targets.batch.inputs)
+    with on_run_device(run.config):
+        logits = Predictor(run.model, state.params)(targets.batch.inputs)
     return true_class_log_odds(
         logits.double().cpu().numpy(), targets.batch.labels.numpy()
     )

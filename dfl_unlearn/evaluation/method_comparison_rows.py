@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.accounting.certificate import CLAIMED, Status
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import Metric, info_of
@@ -240,7 +241,8 @@ def _compute_metrics(view: EvaluationView, metrics: Sequence[str]) -> dict[str, 
     for name in dict.fromkeys((*MINIMUM, *metrics)):
         if "after" in info_of(registry.get(name)).worlds:
             metric: Metric = registry.get(name)
-            values[name] = float(metric(view.at("after")).double().mean())
+            with on_run_device(view.outcome.run.config):
+                values[name] = float(metric(view.at("after")).double().mean())
     return values
 
 

@@ -13,6 +13,7 @@ from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import CustomLoss, Loss, OwnScore
 from dfl_unlearn.models.modules.dry_run import check_shapes
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 
 SCORED_TOGETHER = 1024
@@ -27,6 +28,7 @@ def own_scores(
 
     A value for an entire batch counts for each of its samples.
     """
+    home, params = params.device, offloaded(params)
     batches = (
         inputs.split(SCORED_TOGETHER),
         labels.to(params.device).split(SCORED_TOGETHER),
@@ -36,7 +38,7 @@ def own_scores(
         for row in params
         for x, y in zip(*batches, strict=True)
     ]
-    return torch.cat(scores).view(len(params), -1)
+    return torch.cat(scores).view(len(params), -1).to(home)
 
 
 def _batch_scores(

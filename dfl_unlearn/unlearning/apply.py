@@ -19,6 +19,7 @@ from dfl_unlearn.data.merge_requests import coalesce as coalesce_requests
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.personal_state import personalized_params
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.memory_estimate import retraining_memory
 from dfl_unlearn.engine.training.pausable_stopwatch import read_work_clock
@@ -252,6 +253,7 @@ class _UnlearningAttempt:
         with (
             self._assign_id_and_lock_folder(path) as folder,
             allowing_cached_references(),
+            on_run_device(self.run.config),
         ):
             if folder is None or self.run.keyed:
                 self.identity = identify_attempt(self.run, self.request, self.protocol)
@@ -424,11 +426,13 @@ def carried_out_again(
     ledger: PrivacyLedger,
     *,
     keyed: bool = True,
+    host: bool = False,
 ) -> Outcome:
     """Replay a resolved request against the ledger of its earlier attempt.
 
     ``run`` is the run before that attempt, and ``ledger`` replays the attempt's entries
-    (``PrivacyLedger.ahead``). For ``keyed``, see ``TrainedRun.keyed``.
+    (``PrivacyLedger.ahead``). For ``keyed``, see ``TrainedRun.keyed``. ``host``
+    repeats an attempt that computed on the CPU, whatever the run's device.
 
     Returns:
         The outcome, which is not stored.
@@ -437,7 +441,8 @@ def carried_out_again(
         before = run.replaced(ledger=ledger)
         ledger.attempt = identify_attempt(before, request, protocol)
     attempt = _UnlearningAttempt(run, request, protocol, replays=True)
-    return attempt.add_cost_and_peer_status(attempt.run_protocol(ledger))
+    with on_run_device(run.config, host=host):
+        return attempt.add_cost_and_peer_status(attempt.run_protocol(ledger))
 
 
 def _add_common_certificate_notes(

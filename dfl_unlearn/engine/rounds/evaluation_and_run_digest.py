@@ -21,13 +21,14 @@ from dfl_unlearn.data.subsampled_test_set import Rows, subsample_test_set
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import blas_report
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.device import deterministic_device, device_name, device_of
+from dfl_unlearn.engine.device import device_name, device_of
 from dfl_unlearn.engine.kernels.compiler import IN_C, compiler_version
 from dfl_unlearn.engine.kernels.selection import (
     describe_precision,
     requested_or_default_kernel,
 )
 from dfl_unlearn.engine.rounds.local_training import peers_per_chunk
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores, remember_accuracy
 from dfl_unlearn.engine.scoring.sampled_estimate import (
@@ -133,7 +134,7 @@ def scores_and_consensus_distance(
 ) -> tuple[NDArray[np.float64], float]:
     """Return a state's scores and consensus distance, estimated if so recorded."""
     model, data, device = setup.model, setup.data, device_of(setup.config)
-    with deterministic_device(device):
+    with on_run_device(setup.config):
         there = state.params.to(device)
         if few := arithmetic.get(ESTIMATED):
             scores = estimated_scores(

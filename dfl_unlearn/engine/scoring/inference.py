@@ -2,7 +2,8 @@
 
 Stacks of linear layers use matrix products that are batched over peers. Other networks
 use the forward pass of the compiled kernel if it supports them, and PyTorch otherwise.
-This choice depends on the model and the machine, never on the amount of work.
+A GPU batches every model over peers. This choice depends on the model and the machine,
+never on the amount of work.
 """
 
 from collections.abc import Iterator
@@ -14,17 +15,23 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.func import vmap
 
 from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
 from dfl_unlearn.engine.kernels.compiled import compiled_outputs
 from dfl_unlearn.engine.kernels.selection import program_for_inference
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.loop_fallback import batched_or_looped
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.models.sequential.layer_list import LayerProgram
 
 BLOCK_ROWS = 1024
 """Samples per call of a ``Predictor``, unless their outputs would be too large."""
 BLOCK_FLOATS = 2**22
 """Outputs of all peers on one block of samples."""
+DEVICE_BYTES = 2**30
+"""Bytes of a layer's inputs and outputs on a GPU."""
 
 _TELLING = 32  # parameters used to group models before a full comparison
 _PRODUCTS_PER_CALL = 2**32  # Ctrl-C waits for a call into C
@@ -36,7 +43,10 @@ _PROGRAMS: WeakKeyDictionary[FlatModel, dict[object, LayerProgram | None]] = (
 
 
 class Predictor:
-    """Computes ``FlatModel.predict_all`` for fixed models; equal ones only once."""
+    """Computes ``FlatModel.predict_all`` for fixed models; equal ones only once.
+
+    It computes on the device of ``offloaded``, and returns to that of the models.
+    """
 
     def __init__(self, model: FlatModel, params: Tensor) -> None:
         """Find the distinct rows of ``params``, shape ``(N, P)``."""
@@ -47,15 +57,35 @@ class Predictor:
         if len(distinct) < len(params) and small:
             self._params = self._params[torch.from_numpy(distinct)]
             self._source = torch.from_numpy(source)
+        self._home, self._params = params.device, offloaded(self._params)
+        self._sample_bytes = 0
 
     def __call__(self, inputs: Tensor) -> Tensor:
         """Return logits ``(N, B, C)``, or ``(N, B)`` for a regression."""
-        program = _compiled_program(self._model, self._params, inputs)
-        if program is None:
-            outputs = self._model.predict_all(self._params, inputs)
+        model, params = self._model, self._params
+        if program := _compiled_program(model, params, inputs):
+            outputs = _compiled_predictions(model, program, params, inputs)
+        elif params.device.type == "cpu" or model.reads_texts or not len(inputs):
+            outputs = model.predict_all(params, inputs).to(self._home)
         else:
-            outputs = _compiled_predictions(self._model, program, self._params, inputs)
+            outputs = self._outputs_on_gpu(inputs).to(self._home)
         return outputs if self._source is None else outputs[self._source]
+
+    def _outputs_on_gpu(self, inputs: Tensor) -> Tensor:
+        """Return the result of ``predict_all``, with many peers in one batch."""
+        model, params = self._model, self._params
+        self._sample_bytes = self._sample_bytes or activation_bytes_per_sample(
+            model, inputs[:1].cpu(), params.dtype
+        )
+        rows = inputs.to(params.device).split(model.rows_at_a_time)
+        peers = max(1, DEVICE_BYTES // (2 * self._sample_bytes * len(rows[0])))
+        every = vmap(model.predict, in_dims=(0, None), chunk_size=peers)
+        with torch.no_grad():
+            return batched_or_looped(
+                model,
+                lambda: torch.cat([every(params, some) for some in rows], dim=1),
+                lambda: model.predict_all(params, inputs),
+            )
 
 
 def row_blocks(rows: int, peers: int, classes: int) -> Iterator[slice]:

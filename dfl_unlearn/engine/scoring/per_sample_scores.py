@@ -1,7 +1,7 @@
 """Per-sample scores of many models on the same samples, in blocks of peers."""
 
 from collections.abc import Iterator
-from functools import cached_property, partial
+from functools import cached_property
 from hashlib import sha256
 from weakref import WeakKeyDictionary
 
@@ -9,12 +9,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.func import vmap
 
 from dfl_unlearn._core.arrays import as_float_inputs, raw_bytes
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
 from dfl_unlearn.engine.scoring.inference import (
     BLOCK_FLOATS,
     BLOCK_ROWS,
@@ -24,10 +22,7 @@ from dfl_unlearn.engine.scoring.inference import (
 )
 from dfl_unlearn.models.custom_targets import own_scores
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.loop_fallback import batched_or_looped
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LinearLayer
-
-DEVICE_BYTES = 2**30  # on a GPU: a layer's inputs and outputs
 
 _MOST_REMEMBERED = 16
 _REMEMBERED: WeakKeyDictionary[FlatModel, dict[bytes, NDArray[np.float64]]] = (
@@ -65,12 +60,7 @@ class SampleScorer:
         if (own := self._model.own_score) is not None:
             yield own_scores(own, self._model, params, self._inputs, self._labels)
             return
-        on_cpu = params.device.type == "cpu" or self._model.reads_texts
-        predict = (
-            Predictor(self._model, params)
-            if on_cpu
-            else partial(_outputs_on_gpu, self._model, params)
-        )
+        predict = Predictor(self._model, params)
         for rows in row_blocks(len(self._labels), len(params), self._outputs):
             out, labels = predict(self._inputs[rows]), self._labels[rows]
             if self._classes > 0:
@@ -168,17 +158,3 @@ def _content_key(params: Tensor, rows: TensorBatch, classes: int) -> bytes:
         digest.update(f"{tensor.dtype}{tuple(tensor.shape)}".encode())
         digest.update(raw_bytes(tensor))
     return digest.digest()
-
-
-def _outputs_on_gpu(model: FlatModel, params: Tensor, inputs: Tensor) -> Tensor:
-    """Return the result of ``predict_all``, with all peers in one batch."""
-    rows = inputs.split(model.rows_at_a_time)
-    one = activation_bytes_per_sample(model, inputs[:1].cpu(), params.dtype)
-    peers = max(1, DEVICE_BYTES // (2 * one * len(rows[0])))
-    every = vmap(model.predict, in_dims=(0, None), chunk_size=peers)
-    with torch.no_grad():
-        return batched_or_looped(
-            model,
-            lambda: torch.cat([every(params, some) for some in rows], dim=1),
-            lambda: model.predict_all(params, inputs),
-        )

@@ -35,6 +35,7 @@ from dfl_unlearn.engine.rounds.least_squares_backend import (
     ClosedFormBackend,
     log_closed_form_round,
 )
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.pausable_stopwatch import read_work_clock
@@ -187,7 +188,8 @@ def with_curvature_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
         statistics, cost = compute_curvature_statistics(run, backend.sums)
         cost["wall_seconds"] += backend.seconds
     else:
-        statistics, cost = compute_curvature_statistics(run)
+        with on_run_device(run.config):
+            statistics, cost = compute_curvature_statistics(run)
     member = int(run.topology.members[0])
     return replace(
         run,

@@ -6,6 +6,7 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
+from dfl_unlearn.models.offloading import offloaded
 
 MOST_BATCHES = 500
 """Maximum number of relearning steps; a result equal to it means "at least"."""
@@ -50,7 +51,7 @@ def _steps_to_reach_loss(
     size: int,
 ) -> int:
     """Return the steps that one model takes to a mean loss of at most ``goal``."""
-    params, taken, epoch = start.detach().clone(), 0, 0
+    params, taken, epoch = offloaded(start.detach().clone()), 0, 0
     rng = view.outcome.run.rng
     while True:
         generator = rng.torch(

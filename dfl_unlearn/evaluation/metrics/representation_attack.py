@@ -29,6 +29,7 @@ from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.nonmembers import ROWS
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
+from dfl_unlearn.models.offloading import offloaded
 
 HIDDEN = 64
 """Width of the attack's hidden layer."""
@@ -151,6 +152,7 @@ def _representations(
     view: EvaluationView, params: Tensor, batch: TensorBatch
 ) -> NDArray[np.float64]:
     """Return one model's representations of a batch, shape ``(B, d)``."""
+    params = offloaded(params)
     parts = [view.model.features(params, x) for x in batch.inputs.split(_CHUNK_ROWS)]
     found: NDArray[np.float64] = torch.cat(parts).double().cpu().numpy()
     return found

@@ -120,18 +120,16 @@ class BlockFisher:
         check_labels_can_be_sampled(objective.model, labels)
         blocks = layer_blocks(objective.model) if blocks is None else blocks
         check_block_sizes(blocks, max_dense)
-        theta = theta.double()
+        home, theta = theta.device, objective.placed(theta).double()
         shift = objective.model.l2 + damping
-        matrices = [
-            shift * torch.eye(block.size, dtype=torch.float64) for block in blocks
-        ]
+        matrices = [theta.new_full([block.size], shift).diag() for block in blocks]
         rows = 0
         for gradients, weights in iter_per_sample_gradients(objective, theta, labels):
             rows += len(weights)
             for matrix, block in zip(matrices, blocks, strict=True):
                 part = gradients[:, block.begin : block.end]
                 matrix.addmm_(part.T, part * weights[:, None])
-        matrices = [(matrix + matrix.T) / 2 for matrix in matrices]
+        matrices = [(matrix + matrix.T).to(home) / 2 for matrix in matrices]
         factors = tuple(
             checked_cholesky(
                 matrix,

@@ -99,14 +99,15 @@ class KfacFisher:
     @classmethod
     def at(cls, objective: Objective, theta: Tensor, *, damping: float) -> "KfacFisher":
         """Return the factors at ``theta`` ``(P,)``; ``damping`` is added to l2."""
-        model, theta = objective.model, theta.double()
+        model, home = objective.model, theta.device
+        theta = objective.placed(theta).double()
         layers = require_kfac_layers(model)
         sides = [factor_shape(layer) for layer in layers]
-        inputs = [torch.zeros(a, a, dtype=torch.float64) for a, _ in sides]
-        outputs = [torch.zeros(b, b, dtype=torch.float64) for _, b in sides]
+        inputs = [theta.new_zeros(a, a) for a, _ in sides]
+        outputs = [theta.new_zeros(b, b) for _, b in sides]
         total = float(objective.weights.sum())
         rows = 0
-        for x, _, w in iter_small_float64_batches(objective):
+        for x, _, w in iter_small_float64_batches(objective, theta.device):
             with record_layer_inputs_outputs(layers) as calls:
                 given = model.predict(theta.detach().requires_grad_(), x)
             for a, layer in zip(inputs, layers, strict=True):
@@ -127,7 +128,9 @@ class KfacFisher:
                     g += _weighted_second_moment(at, w * share / at.shape[1])
         return cls(
             blocks=tuple(
-                KroneckerBlock.of(layer, a, g, l2=model.l2, damping=damping)
+                KroneckerBlock.of(
+                    layer, a.to(home), g.to(home), l2=model.l2, damping=damping
+                )
                 for layer, a, g in zip(layers, inputs, outputs, strict=True)
             ),
             size=model.size,

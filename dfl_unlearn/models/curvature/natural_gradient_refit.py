@@ -88,7 +88,8 @@ def natural_gradient_refit(
     model, fisher = objective.model, RunningFisher(objective.model)
     rows = int(min(np.clip(budget / (2 * _STEPS), *_BATCH_ROWS), model.rows_at_a_time))
     steps = max(_STEPS, _PASSES * objective.rows // _BATCH_ROWS[1])
-    work = _MeteredEvaluator(spend)
+    work, home = _MeteredEvaluator(spend), theta.device
+    theta, origin = objective.placed(theta), objective.placed(origin)
     probe = objective.batch(generator, min(2 * rows, model.rows_at_a_time))
     before, untrained = work.loss(probe, theta), work.loss(probe, origin)
     tolerated = before + _TOLERATED * abs(untrained - before)
@@ -115,7 +116,7 @@ def natural_gradient_refit(
         theta = theta + velocity
     after = work.loss(probe, theta)
     return RefitResult(
-        theta=theta,
+        theta=theta.to(home),
         residuals=tuple(norms),
         losses=(before, after),
         fits=after <= tolerated,

@@ -6,7 +6,8 @@ corresponds to :math:`w_r = p_i / n_i`. Arithmetic is float64 regardless of the 
 dtype, and the sum runs in sample order.
 
 Linear models use closed forms (``models.curvature.closed_form_derivatives``). Other
-models use automatic differentiation on chunks of samples.
+models use automatic differentiation on chunks of samples, on the device that
+``Objective.placed`` chooses; results are on the device of the arguments.
 
 The curvature is the Hessian or a Fisher information. The empirical Fisher takes each
 sample's gradient at its true label; the true Fisher takes the expectation over labels
@@ -47,6 +48,7 @@ from dfl_unlearn.models.layer_hooks import (
 )
 from dfl_unlearn.models.loop_fallback import per_sample_gradients
 from dfl_unlearn.models.modules.jacobian_products import without_fused_attention
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 
 _CACHE_BYTES = 2**29  # inputs are cached as float64 up to this size
@@ -89,26 +91,33 @@ class Objective:
         """Number of samples with a positive weight."""
         return int((self.weights > 0).sum())
 
+    def placed(self, theta: Tensor) -> Tensor:
+        """Return ``theta`` on the device that computes; see ``models.offloading``.
+
+        Convex models stay on the CPU, so that certificates do not depend on a GPU.
+        """
+        return theta.cpu() if self.model.convex else offloaded(theta)
+
     def value(self, theta: Tensor) -> float:
         """Return F(theta)."""
-        theta = theta.double()
+        theta = self.placed(theta).double()
         total = 0.5 * self.model.l2 * float(theta @ theta)
-        for x, y, w in self._chunks:
+        for x, y, w in self._chunks_on(theta.device):
             total += float(self.model.sample_losses(theta, (x, y)) @ w)
         return total
 
     def gradient(self, theta: Tensor) -> Tensor:
         """Return the gradient of F, shape ``(P,)``, float64."""
-        theta = theta.double()
+        home, theta = theta.device, self.placed(theta).double()
         if self._closed_forms is not None:
-            chunks = (map(Tensor.numpy, chunk) for chunk in self._chunks)
-            return self._linear_gradient(self._closed_forms, theta, chunks)
+            chunks = (map(Tensor.numpy, c) for c in self._chunks_on(theta.device))
+            return self._linear_gradient(self._closed_forms, theta, chunks).to(home)
         total = torch.zeros_like(theta)
-        for x, y, w in self._chunks:
+        for x, y, w in self._chunks_on(theta.device):
             leaf = theta.detach().requires_grad_()
             loss = self.model.sample_losses(leaf, (x, y)) @ w
             total += torch.autograd.grad(loss, leaf)[0]
-        return total + self.model.l2 * theta
+        return (total + self.model.l2 * theta).to(home)
 
     def fast_gradient(self, theta: Tensor) -> Tensor:
         """Return ``gradient`` faster, but not bitwise identical to stored runs."""
@@ -181,6 +190,11 @@ class Objective:
             self.inputs, self.labels, self.weights, kept, size, passing
         )
         return chunks if passing else list(chunks)
+
+    def _chunks_on(self, device: torch.device) -> Iterator[tuple[Tensor, ...]]:
+        """Yield inputs, labels and weights; a GPU holds one chunk at a time."""
+        for chunk in self._chunks:
+            yield tuple(part.to(device) for part in chunk)
 
     @cached_property
     def _closed_forms(self) -> LinearClosedForms | None:
@@ -260,16 +274,21 @@ class HessianOperator:
         shift = self.objective.model.l2 + self.damping
         if self._glm is not None:
             return self._glm.product(vector) + shift * vector
-        total = torch.zeros_like(vector)
+        there = vector.to(self._placed.device)
+        total = torch.zeros_like(there)
         for gradient, leaf in self._cached_gradients or self._gradients():
-            along = gradient @ vector
+            along = gradient @ there
             total += torch.autograd.grad(along, leaf, retain_graph=True)[0]
-        return total + shift * vector
+        return total.to(vector.device) + shift * vector
+
+    @cached_property
+    def _placed(self) -> Tensor:
+        return self.objective.placed(self.theta)
 
     def _gradients(self) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield each chunk's differentiable gradient and its leaf tensor."""
-        for x, y, w in self.objective._chunks:
-            leaf = self.theta.detach().requires_grad_()
+        for x, y, w in self.objective._chunks_on(self._placed.device):
+            leaf = self._placed.detach().requires_grad_()
             with without_fused_attention():
                 loss = self.objective.model.sample_losses(leaf, (x, y)) @ w
             yield torch.autograd.grad(loss, leaf, create_graph=True)[0], leaf
@@ -295,7 +314,7 @@ class HessianOperator:
                 f"model: must have <= {_LARGEST_DIAGONAL} parameters for an exact "
                 f"diagonal, got {size}; use DiagonalFisher"
             )
-        basis = torch.eye(size, dtype=torch.float64)
+        basis = torch.eye(size).to(self.theta)
         return torch.stack([(self @ e)[i] for i, e in enumerate(basis)])
 
 
@@ -320,17 +339,18 @@ class EmpiricalFisher:
 
     def __matmul__(self, vector: Tensor) -> Tensor:
         """Return the product with a vector, shape ``(P,)`` float64."""
-        model = self.objective.model
+        model, theta = self.objective.model, self.objective.placed(self.theta)
+        home, vector = vector.device, vector.to(theta.device)
         total = (model.l2 + self.damping) * vector
-        for x, y, w in self.objective._chunks:
-            leaf = self.theta.detach().requires_grad_()
+        for x, y, w in self.objective._chunks_on(theta.device):
+            leaf = theta.detach().requires_grad_()
             with without_fused_attention():
                 losses = model.sample_losses(leaf, (x, y))
             u = torch.ones_like(losses, requires_grad=True)
             (summed,) = torch.autograd.grad(losses, leaf, u, create_graph=True)
             (along,) = torch.autograd.grad(summed @ vector, u, retain_graph=True)
             total += torch.autograd.grad(losses, leaf, w * along)[0]
-        return total
+        return total.to(home)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -369,17 +389,17 @@ class DiagonalFisher:
         Raises:
             NonPositiveCurvatureError: If an entry is not positive.
         """
-        theta = theta.double()
+        home, theta = theta.device, objective.placed(theta).double()
         if (glm := objective._linear_curvature(theta)) is not None:
             values = glm.diagonal() if labels == "model" else glm.squared_gradient_sum()
         elif labels == "data":
             values = torch.zeros_like(theta)
             per_sample = PerSampleGradients(objective.model, theta)
-            for x, y, w in iter_small_float64_batches(objective):
+            for x, y, w in iter_small_float64_batches(objective, theta.device):
                 values += per_sample.squared_gradient_sum(x, y, w)
         else:
             values = _sampled_fisher_diagonal(objective, theta, rng, request)
-        values = values + (objective.model.l2 + damping)
+        values = values.to(home) + (objective.model.l2 + damping)
         if sparsify is not None:
             dropped = len(values) - max(1, round(sparsify * len(values)))
             order = values.argsort(stable=True)
@@ -407,8 +427,8 @@ def _sampled_fisher_diagonal(
 
     per_sample = PerSampleGradients(model, theta)
     total = torch.zeros_like(theta)
-    for x, y, w in objective._chunks:
-        out = model.predict(theta, x)
+    for x, y, w in objective._chunks_on(theta.device):
+        out = model.predict(theta, x).cpu()
         if y.is_floating_point():
             noise = torch.from_numpy(generator.standard_normal(len(y)))
             drawn = out.reshape(len(y)) + noise
@@ -416,7 +436,8 @@ def _sampled_fisher_diagonal(
             cumulative = out.softmax(dim=1).cumsum(dim=1)
             uniform = torch.from_numpy(generator.random(len(y)))[:, None]
             drawn = (cumulative < uniform).sum(dim=1).clamp_max(out.shape[1] - 1)
-        for part in torch.arange(len(x)).split(PART_ROWS):
+        drawn = drawn.to(x.device)
+        for part in torch.arange(len(x), device=x.device).split(PART_ROWS):
             total += per_sample.squared_gradient_sum(x[part], drawn[part], w[part])
     return total
 
@@ -444,7 +465,7 @@ def predictive_label_probabilities(
     if model.loss_name == "squared-error":
         return [(outputs + 1, torch.ones_like(outputs))]
     law = outputs.softmax(dim=1)
-    whole = torch.ones(len(outputs), dtype=torch.int64)
+    whole = outputs.new_ones(len(outputs), dtype=torch.int64)
     return [(c * whole, law[:, c]) for c in range(law.shape[1])]
 
 
@@ -471,7 +492,7 @@ class PerSampleGradients:
         found = self._layer_inputs_and_output_grads(x, y)
         if not found:
             return self._autograd_gradients(x, y)
-        total = torch.empty((len(x), len(self._theta)), dtype=torch.float64)
+        total = self._theta.new_empty((len(x), len(self._theta)), dtype=torch.float64)
         for layer, read, slope in found:
             layer.write_matrix_(slope.transpose(1, 2) @ read, total)
         return total
@@ -528,13 +549,13 @@ def iter_per_sample_gradients(
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield per-sample gradients ``(B, P)`` and weights ``(B,)`` in small chunks.
 
-    They are float64, like ``theta``, and omit the l2 term. The sum of their weighted
-    outer products is the Fisher information of the data term.
+    They are float64 on the device of ``theta``, and omit the l2 term. The sum of their
+    weighted outer products is the Fisher information of the data term.
     """
     model = objective.model
     check_labels_can_be_sampled(model, labels)
     per_sample = PerSampleGradients(model, theta)
-    for x, y, w in iter_small_float64_batches(objective):
+    for x, y, w in iter_small_float64_batches(objective, theta.device):
         pairs = [(y, torch.ones_like(w))]
         if labels == "model":
             with torch.no_grad():
@@ -544,9 +565,9 @@ def iter_per_sample_gradients(
 
 
 def iter_small_float64_batches(
-    objective: Objective,
+    objective: Objective, device: torch.device | str = "cpu"
 ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
     """Yield float64 inputs, labels and weights of at most 64 samples at a time."""
-    for x, y, w in objective._chunks:
-        for part in torch.arange(len(x)).split(PART_ROWS):
+    for x, y, w in objective._chunks_on(torch.device(device)):
+        for part in torch.arange(len(x), device=device).split(PART_ROWS):
             yield x[part], y[part], w[part]

@@ -28,6 +28,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.simulation.simulator import continue_training
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.requests.recovery_message_log import (
@@ -111,7 +112,8 @@ def mean_losses(
     model: FlatModel, params: Tensor, batch: TensorBatch
 ) -> NDArray[np.float64]:
     """Return each peer's mean loss on a non-empty batch, without l2, ``(N,)``."""
-    features = as_float_inputs(batch.inputs, params.dtype)
+    params = offloaded(params)
+    features = as_float_inputs(batch.inputs.to(params.device), params.dtype)
     pair = (features, batch.labels)
     return np.array([float(model.sample_losses(x, pair).mean()) for x in params])
 

@@ -153,6 +153,7 @@ def compared_replay(
         protocol_of(known["protocol"]),
         ledger,
         keyed=False,  # the ledger knows the attempt already
+        host="device" not in known,
     )
     if ledger.head != charged.head:
         raise ReplayDivergedError(

@@ -104,19 +104,18 @@ def kronecker_factor_sums(
     ``theta`` has the dtype in which the model is run. ``draws`` holds one number in
     [0, 1) per stored sample, shape ``(R,)``.
     """
-    model = objective.model
+    model, theta = objective.model, objective.placed(theta)
     layers = kfac_layers(model)
-    totals = [torch.zeros(s, s, dtype=torch.float64) for s in factor_dimensions(model)]
+    totals = [theta.new_zeros(s, s).double() for s in factor_dimensions(model)]
     products = gradient_products = 0
     for chunk in _index_chunks(objective):
-        x = as_float_inputs(objective.inputs[chunk], theta.dtype)
+        x = as_float_inputs(objective.inputs[chunk].to(theta.device), theta.dtype)
         roots = torch.from_numpy(objective.weights)[chunk].sqrt().to(theta)
         with record_layer_inputs_outputs(layers) as calls:
             outputs = model.predict(theta.detach().requires_grad_(), x)
+        labels = _sample_predictive_labels(outputs.detach().cpu(), draws[chunk])
         slopes = torch.autograd.grad(
-            summed_loss(
-                outputs, _sample_predictive_labels(outputs.detach(), draws[chunk])
-            ),
+            summed_loss(outputs, labels.to(theta.device)),
             [calls[layer.name][1] for layer in layers],
             materialize_grads=True,
         )
@@ -136,7 +135,7 @@ def kronecker_factor_sums(
                 products += positions * triangle_size(len(total))
             gradient_products += 3 * positions * layer.weight.size
     return FactorSums(
-        sums=torch.cat([pack_triangle(total) for total in totals]),
+        sums=torch.cat([pack_triangle(total.cpu()) for total in totals]),
         work=math.ceil(objective.rows * (1 + products / gradient_products)),
         gradient_products=gradient_products,
     )
@@ -218,9 +217,9 @@ def _select_step(forget: Objective, theta: Tensor, moves: list[Tensor]) -> int:
 
     @torch.no_grad()
     def logits(move: Tensor | float) -> Tensor:
-        params = (theta + move).to(theta.dtype)
+        params = forget.placed((theta + move).to(theta.dtype))
         parts = (forget.inputs[chunk] for chunk in _index_chunks(forget))
-        return torch.cat([forget.model.predict(params, x) for x in parts])
+        return torch.cat([forget.model.predict(params, x) for x in parts]).cpu()
 
     after = torch.stack([logits(move) for move in moves])
     flips = (logits(0.0).argmax(1) == labels) & (after.argmax(2) != labels)

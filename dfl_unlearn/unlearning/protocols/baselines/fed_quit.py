@@ -25,6 +25,7 @@ from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
@@ -95,8 +96,9 @@ class FedQuit(RecoveringBaseline):
 
         def divergence(params: Tensor, batch: TensorBatch) -> Tensor:
             with torch.no_grad():
-                taught = teacher(run.model.predict(mean, batch.inputs), batch.labels)
-            student = run.model.predict(params, batch.inputs).log_softmax(1)
+                logits = run.model.predict(offloaded(mean), batch.inputs).cpu()
+                taught = teacher(logits, batch.labels)
+            student = run.model.predict(params, batch.inputs).cpu().log_softmax(1)
             return kl_div(student, taught, reduction="batchmean")
 
         def adam(steps: int) -> LocalOptimizer:

@@ -14,6 +14,7 @@ from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, OptimizerKind
 
@@ -68,7 +69,7 @@ class ForgetSetOwners:
             rule = optimizer(count).build(leaf)
             for index in islice(self._batches(owner, round), count):
                 batch = TensorBatch(store.inputs[index], store.labels[index])
-                (leaf.grad,) = torch.autograd.grad(loss(leaf, batch), leaf)
+                (leaf.grad,) = torch.autograd.grad(loss(offloaded(leaf), batch), leaf)
                 step_optimizer(rule)
                 work[owner] += len(index)
             total += len(rows) / int(self.sizes.sum()) * (leaf.detach() - start)

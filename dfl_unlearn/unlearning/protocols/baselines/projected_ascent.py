@@ -29,6 +29,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
@@ -129,7 +130,7 @@ class ProjectedAscent(SupportAttributes):
             rows = torch.from_numpy(draws.choice(gone, size, replace=False))
             batch = store.inputs[rows], store.labels[rows]
             leaf = theta.detach().requires_grad_()
-            loss = run.model.sample_losses(leaf, batch).mean()
+            loss = run.model.sample_losses(offloaded(leaf), batch).mean()
             if loss.item() > math.log(run.data.num_classes):
                 break
             losses.append(loss.item())
