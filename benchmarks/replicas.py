@@ -2,6 +2,7 @@
 
 The script checks that both results are bitwise identical. It uses the audit grid's
 setting (logistic regression on 4 features, 6 peers on a ring) and digits with 8 peers.
+It then measures the CPU time of an audit of RR-DU, in single walks.
 
     python benchmarks/replicas.py
     python benchmarks/replicas.py --replicas 512
@@ -17,13 +18,22 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import numpy as np
 import torch
 
-from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate
+from dfl_unlearn import (
+    ForgetRequest,
+    PeerData,
+    SimulationConfig,
+    audit_epsilon,
+    load_topology,
+    simulate,
+    unlearn,
+)
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
 
 REPEATS = 3
+AUDITED, WALKS = 40, 5
 
 
 def small() -> TrainedRun:
@@ -49,6 +59,19 @@ def trained(name: str, data: PeerData, config: SimulationConfig) -> TrainedRun:
     )
     config = replace(config, evaluate_every=0, local=LocalSteps(batch_size=8))
     return simulate(load_topology(name, n=data.n), data, model, config)
+
+
+def audit_in_walks() -> float:
+    """Return the time of an audit, including its training, over that of one walk."""
+    run = simulate("ring", PeerData.load("digits", peers=8), "logistic", rounds=20)
+    request = ForgetRequest.whole_peer(3)
+    unlearn(run, request, "rr-du")  # imports are not timed
+    began = time.process_time()
+    for _ in range(WALKS):
+        unlearn(run, request, "rr-du")
+    middle = time.process_time()
+    audit_epsilon(run, request, "rr-du", replicas=AUDITED, progress=lambda *_: None)
+    return (time.process_time() - middle) / (middle - began) * WALKS
 
 
 def main() -> None:
@@ -86,6 +109,11 @@ def main() -> None:
             f"{title}: {rates[0]:.0f} runs/s batched, {rates[1]:.0f} sequential, "
             f"ratio {sorted(ratios)[1]:.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
         )
+    least, median, most = sorted(audit_in_walks() for _ in range(REPEATS))
+    print(
+        f"an audit of {AUDITED} replicas of rr-du: {median:.0f} single walks "
+        f"({least:.0f} to {most:.0f})"
+    )
 
 
 if __name__ == "__main__":
