@@ -5,7 +5,7 @@ difference in rounding, so their attempts are repeated within ``earlier_arithmet
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property
 
@@ -16,7 +16,6 @@ from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs, gather_rows_as_floats
 from dfl_unlearn.accounting.noise.clip_and_add_noise import clip_rows
-from dfl_unlearn.engine.device import deterministic_device, device_of
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.batched_linear_mlp import (
@@ -34,6 +33,7 @@ from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.loop_fallback import per_sample_gradients
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
+from dfl_unlearn.models.offloading import offloaded, offloading_to
 
 Rows = NDArray[np.int64]
 
@@ -47,14 +47,10 @@ def earlier_arithmetic(applies: bool = True) -> Iterator[None]:
     """Make protocols compute as version 0.2.0 did: without kernels, on the CPU."""
     token = _EARLIER.set(applies)
     try:
-        yield
+        with offloading_to(_CPU) if applies else nullcontext():
+            yield
     finally:
         _EARLIER.reset(token)
-
-
-def protocol_device(run: TrainedRun) -> torch.device:
-    """Return the device on which protocols differentiate the run's model."""
-    return _CPU if _EARLIER.get() else device_of(run.config)
 
 
 class BatchGradients:
@@ -76,7 +72,7 @@ class BatchGradients:
         trained = run.state.params.dtype if _EARLIER.get() else run.config.torch_dtype
         self.dtype = torch.float64 if exact else trained
         linear = run.model.convex and run.model.structure is not None
-        self.device = _CPU if linear else protocol_device(run)
+        self.device = _CPU if linear else offloaded(torch.empty(0)).device
         self.uses_kernels = not (exact or _EARLIER.get())
         self._stack = run.model.perceptron if self.device == _CPU else None
 
@@ -92,12 +88,11 @@ class BatchGradients:
         if on_cpu and not self.uses_kernels and self.dtype == torch.float64:
             gradient = self._objective.gradient_on(params, rows)
             return gradient.sub_(model.l2 * params).to(params)
-        with deterministic_device(self.device):
-            row = self._row.copy_(params.detach())
-            total = torch.zeros_like(row)
-            for some in torch.from_numpy(rows).split(model.rows_at_a_time):
-                total += self._sum(row, *self._samples(some))
-            return total.to(params) / len(rows)
+        row = self._row.copy_(params.detach())
+        total = torch.zeros_like(row)
+        for some in torch.from_numpy(rows).split(model.rows_at_a_time):
+            total += self._sum(row, *self._samples(some))
+        return total.to(params) / len(rows)
 
     def means(self, params: Tensor, rows: Sequence[Rows]) -> Tensor:
         """Return ``mean`` for k models ``(k, P)``, each on its own samples, if any.
@@ -132,35 +127,30 @@ class BatchGradients:
         The running statistics in ``params`` are updated; ``masks`` draws the dropout.
         """
         model, size = self._model, self._run.config.local.batch_size or len(rows)
-        store, first = self._store, model.num_parameters
-        with deterministic_device(self.device):
-            row = params.detach().to(self.device, self.dtype, copy=True)
-            named = {
-                k: v.detach().requires_grad_() for k, v in model.named(row).items()
-            }
-            total = torch.zeros_like(params)
-            for some in torch.from_numpy(rows).tensor_split(-(-len(rows) // size)):
-                with dropout_enabled(masks):
-                    loss = model.named_batch_loss(
-                        named, (store.inputs[some], store.labels[some])
-                    )
-                parts = torch.autograd.grad(
-                    loss, list(named.values()), materialize_grads=True
-                )
-                flat = torch.cat([part.reshape(-1) for part in parts])
-                total.add_(flat.to(total.device), alpha=len(some) / len(rows))
-            params[first:] = row[first:].to(params)
+        named = model.named(params.detach().to(self.device, self.dtype, copy=True))
+        leaves = [named[name].requires_grad_() for name in model.segments]
+        # Copies, since the forward pass writes to them while autograd holds the rest.
+        statistics = {name: named[name].clone() for name in model.statistics.segments}
+        total, first = torch.zeros_like(params), model.num_parameters
+        for some in torch.from_numpy(rows).tensor_split(-(-len(rows) // size)):
+            batch = self._store.inputs[some], self._store.labels[some]
+            with dropout_enabled(masks):
+                loss = model.named_batch_loss(named | statistics, batch)
+            parts = torch.autograd.grad(loss, leaves, materialize_grads=True)
+            flat = torch.cat([part.reshape(-1) for part in parts]).to(total.device)
+            total[:first].add_(flat, alpha=len(some) / len(rows))
+        if statistics:
+            params[first:].copy_(torch.cat([x.view(-1) for x in statistics.values()]))
         return total
 
     def clipped_sum(self, params: Tensor, rows: Rows, clip_norm: float) -> Tensor:
         """Return the sum of the samples' gradients, each clipped to an L2 norm."""
-        with deterministic_device(self.device):
-            row = params.to(self.device, self.dtype)
-            total = torch.zeros_like(row)
-            for some in torch.from_numpy(rows).split(_CLIPPED_ROWS):
-                each, _ = per_sample_gradients(self._model, row, *self._samples(some))
-                total += clip_rows(each, clip_norm)[0].sum(0)
-            return total.to(params)
+        row = params.to(self.device, self.dtype)
+        total = torch.zeros_like(row)
+        for some in torch.from_numpy(rows).split(_CLIPPED_ROWS):
+            each, _ = per_sample_gradients(self._model, row, *self._samples(some))
+            total += clip_rows(each, clip_norm)[0].sum(0)
+        return total.to(params)
 
     def _samples(self, rows: Tensor) -> tuple[Tensor, Tensor]:
         x, y = (

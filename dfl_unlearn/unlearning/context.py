@@ -18,7 +18,6 @@ from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import (
@@ -34,8 +33,9 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.batch_gradients import BatchGradients, protocol_device
+from dfl_unlearn.unlearning.batch_gradients import BatchGradients
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     certify_gaussian,
     owner_ledger_names,
@@ -81,7 +81,6 @@ class ProtocolContext:
 
     Attributes:
         members: The peers that take part.
-        device: Where ``local`` and ``gradients`` compute; ``models`` are on the CPU.
         transport: Logs the messages for which there is no method here.
 
     Example:
@@ -116,7 +115,6 @@ class ProtocolContext:
         self._retain, self._state = run.data.without(request), run.state
         self.request, self.rng = request, rng or run.rng
         self.members: list[int] = run.topology.members.tolist()
-        self.device = protocol_device(run)
         self.transport, self._cost = run.transport(), Cost()
         self._faulty = run.config.faults.unreliable
         self._certificate: Certificate | None = None
@@ -178,16 +176,15 @@ class ProtocolContext:
         index, state = self._run.topology.member(peer), self.state
         self._visits += 1
         rng = self.rng.child(f"local:{self.request.request_id}:{self._visits}")
-        with deterministic_device(self.device):
-            params = state.params[index].to(self.device)
-            local = LocalPeer(self._run, self.request, index, params, rng, on_read)
-            self._is_local = True
-            try:
-                with use_as_global_rng(rng.torch("dropout"), self.device):
-                    yield local
-            finally:
-                self._is_local = False
-            model, gradients = local.result()
+        params = offloaded(state.params[index])
+        local = LocalPeer(self._run, self.request, index, params, rng, on_read)
+        self._is_local = True
+        try:
+            with use_as_global_rng(rng.torch("dropout"), params.device):
+                yield local
+        finally:
+            self._is_local = False
+        model, gradients = local.result()
         self.compute({index: gradients})
         if not model.equal(state.params[index]):
             self._state = PeerState(params=state.params.clone(), round=state.round)

@@ -22,6 +22,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import REPLICAS, check_limit
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.evaluation.audits.canaries import Canaries, retrain_with_canaries
 from dfl_unlearn.evaluation.audits.distinguishers import (
@@ -131,7 +132,11 @@ def audit_epsilon(
     if isinstance(protocol, str):
         protocol = unlearners.build(protocol)
     request = resolve_with_id(run, request)
-    with limited_threads(run.config.threads), audit_progress(progress) as told:
+    with (
+        limited_threads(run.config.threads),
+        on_run_device(run.config),
+        audit_progress(progress) as told,
+    ):
         setting = AuditSetting.of(
             retrain_with_canaries(run, request, canaries), request
         )

@@ -16,6 +16,7 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.evaluation.audits.noise_statistical_tests import (
     ENOUGH,
@@ -75,7 +76,11 @@ def audit_noise_std(
     if isinstance(protocol, str):
         protocol = unlearners.build(protocol)
     setting = audited_setting(run, request)
-    with limited_threads(run.config.threads), audit_progress(progress) as told:
+    with (
+        limited_threads(run.config.threads),
+        on_run_device(run.config),
+        audit_progress(progress) as told,
+    ):
         worlds = build_audit_experiment(setting, protocol)
         target, claim = worlds.target.rows, worlds.claim
         count = (

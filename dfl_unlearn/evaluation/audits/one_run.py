@@ -23,6 +23,7 @@ from dfl_unlearn._core.progress import phase
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
@@ -87,7 +88,11 @@ def one_run_audit(
     guesses = max(2, size // 4 * 2) if guesses is None else guesses
     validate.integer(at_least=2, at_most=size, guesses=guesses)
     guesses -= guesses % 2
-    with limited_threads(run.config.threads), phase("auditing"):
+    with (
+        limited_threads(run.config.threads),
+        on_run_device(run.config),
+        phase("auditing"),
+    ):
         run = retrain_with_canaries(run, request, canaries)
         rows = np.flatnonzero(run.data.keep & ~retain_set_of(run, request).keep)
         tree = RngTree(f"audit/{run.rng.seed}").child("one-run")

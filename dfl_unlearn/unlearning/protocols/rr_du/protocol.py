@@ -48,7 +48,6 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run_events import CORRECTS
@@ -193,12 +192,11 @@ def walk_token(
     route = token.route
     release_start(peers, token)  # 2. to 4.
     # 5. theta -= rate * gradient on the holder's retain set.
-    with deterministic_device(peers.device):
-        for hop, holder in token.travel(watch):
-            if holder == route.source:
-                token.visit_requester(hop)  # the same step, unless alignment is changed
-            else:
-                token.descend(token.holder_gradient(holder, hop), hop)
+    for hop, holder in token.travel(watch):
+        if holder == route.source:
+            token.visit_requester(hop)  # the same step, unless alignment is changed
+        else:
+            token.descend(token.holder_gradient(holder, hop), hop)
     # 6. All peers adopt the last model.
     last, nbytes = int(route.holders[route.last]), peers.run.state.params[0].nbytes
     how = token.protocol.dissemination
