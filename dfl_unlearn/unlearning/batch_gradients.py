@@ -45,7 +45,7 @@ _EARLIER: ContextVar[bool] = ContextVar("earlier arithmetic", default=False)
 @contextmanager
 def earlier_arithmetic(applies: bool = True) -> Iterator[None]:
     """Make protocols compute as version 0.2.0 did: without kernels, on the CPU."""
-    token = _EARLIER.set(applies)
+    token = _EARLIER.set(applies or _EARLIER.get())
     try:
         with offloading_to(_CPU) if applies else nullcontext():
             yield
@@ -110,10 +110,10 @@ class BatchGradients:
         index[filled], index[~filled] = used, used[:1]  # padding has the weight 0
         weights, theta = filled / np.maximum(sizes, 1), params.detach().to(self.dtype)
         total, most = torch.zeros_like(theta), self._model.rows_at_a_time
-        together = max(1, most // max(1, index.shape[1]))
+        together = max(1, most // max(1, len(index[0])))
         for first in range(0, len(params), together):
             models = slice(first, first + together)
-            for slot in range(0, index.shape[1], most):
+            for slot in range(0, len(index[0]), most):
                 part = models, slice(slot, slot + most)
                 batch = Batch(index[part], weights[part])
                 total[models] += self._stacked.gradients(theta[models], batch)

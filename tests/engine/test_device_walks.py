@@ -10,9 +10,10 @@ from torch import nn
 
 from dfl_unlearn import (
     FastRetrain,
-    FineTune,
+    FedQuit,
     FlatModel,
     ProtocolContext,
+    ProtocolSupport,
     RrDu,
     audit_epsilon,
     simulate,
@@ -58,14 +59,15 @@ def same_noise_on_both_devices(monkeypatch):
         (RrDu(hops=12), True, "float64"),
         (RrDu(hops=12, alignment="lightweight", clip_norm=1.0), False, "float64"),
         (FastRetrain(hops=12), False, "float64"),
-        (FineTune(), False, "float32"),
-        (FineTune(), True, "float64"),
+        (FedQuit(), False, "float32"),
+        (FedQuit(), True, "float64"),
     ],
 )
 def test_a_protocol_runs_on_the_gpu_and_equals_the_cpus(
     monkeypatch, protocol, normalized, dtype
 ):
-    monkeypatch.setattr(FineTune, "unlearn", ascend)  # stands for a user's protocol
+    monkeypatch.setattr(FedQuit, "unlearn", ascend)  # stands for a user's protocol
+    monkeypatch.setattr(FedQuit, "supports", ProtocolSupport())
     model = network(*[nn.BatchNorm2d(2)] * normalized)
     run = simulate("ring", DATA, model, replace(CPU, dtype=dtype))
     expected = unlearn(run, REQUEST, protocol)

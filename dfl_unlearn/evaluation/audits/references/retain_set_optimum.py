@@ -138,7 +138,7 @@ def _fixed_point_jacobian(run: TrainedRun, data: PeerData, rows: Tensor) -> Tens
         decay = (scale - 1) * run.model.l2 + (local.weight_decay if scale else 0.0)
         blocks.append(local.learning_rate * (hessian + decay * eye))
     laplacian = torch.from_numpy(np.eye(data.n) - run.topology.weights.toarray())
-    jacobian: Tensor = torch.block_diag(*blocks)  # type: ignore[no-untyped-call]
+    jacobian: Tensor = torch.block_diag(*blocks)
     return jacobian + torch.kron(laplacian.contiguous(), eye)
 
 
