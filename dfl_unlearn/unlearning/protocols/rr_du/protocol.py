@@ -189,14 +189,8 @@ def walk_token(
 ) -> None:
     """Execute RR-DU; the comments describe the default variant."""
     # 1. The route does not depend on the data, so the noise is calibrated in advance.
-    route, claim = token.route, token.claim
-    if claim.initial_noise_std > 0:
-        # 2. theta_0 + clip(mean model - theta_0, R) is within 2R of any other.
-        clipped = claim.variant.project_model(token.theta)
-        # 3. Add N(0, s_0^2 I). Nothing after this release reads the forget set.
-        released = peers.release(clipped, token.certificate, part=claim.start)
-        # 4. theta = theta_0 + R^2 / (R^2 + P s_0^2) * (released - theta_0).
-        token.start_from(released)
+    route = token.route
+    release_start(peers, token)  # 2. to 4.
     # 5. theta -= rate * gradient on the holder's retain set.
     for hop, holder in token.travel(watch):
         if holder == route.source:
@@ -209,6 +203,18 @@ def walk_token(
     peers.adopt(
         peers.broadcast(last, token.theta, "final model", how=how, nbytes=nbytes)
     )
+
+
+def release_start(peers: ProtocolContext, token: Token) -> None:
+    """Replace the token's model by its noised release, if the variant has one."""
+    claim = token.claim
+    if claim.initial_noise_std > 0:
+        # 2. theta_0 + clip(mean model - theta_0, R) is within 2R of any other.
+        clipped = claim.variant.project_model(token.theta)
+        # 3. Add N(0, s_0^2 I). Nothing after this release reads the forget set.
+        released = peers.release(clipped, token.certificate, part=claim.start)
+        # 4. theta = theta_0 + R^2 / (R^2 + P s_0^2) * (released - theta_0).
+        token.start_from(released)
 
 
 def _outcome(peers: ProtocolContext, token: Token) -> Outcome:
