@@ -288,11 +288,13 @@ class SimulationConfig:
             float32. Exact influence and guarantees that analyse the training steps do
             not cover such a run; see docs/kernels.md.
         device: Device of the peers' parameters: ``cpu``, ``cuda`` or ``cuda:<k>``. All
-            use the same batches, and results agree up to floating-point precision.
+            use the same batches, and results agree up to floating-point precision,
+            except that torch's dropout layers draw other masks on a GPU.
         block_peers: Peers per unit of work; part of the run's identity.
         chunk_peers: Peers trained together in cache; ``auto`` is 16, on a GPU 1024.
-        threads: Number of BLAS threads; affects the last bits of results. With the
-            ``compiled`` kernel, threads divide the peers and affect no result.
+        threads: Number of CPU threads in training, unlearning and evaluation; affects
+            the last bits of results. The ``compiled`` kernel divides the peers among
+            them, which affects no parameter. See docs/running.md.
         kernel: Implementation of the local steps. ``auto`` chooses by the model and the
             size of a round, never by timing. ``compiled`` is the fastest for most MLPs
             and CNNs, and needs a C compiler. For ``stacked``, ``convolutional``,

@@ -3,6 +3,7 @@
 On a GPU all peers form one unit of work, local steps are batched over peers, and
 nothing is copied back to the CPU within a round. Random numbers are still drawn on the
 CPU, so a peer sees the same batches on both; results agree up to float32 precision.
+Only the masks of torch's dropout layers come from the GPU's own generator, and differ.
 
 No other module queries torch for a GPU.
 """
@@ -16,6 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.gpu_arithmetic import strict_arithmetic
 from dfl_unlearn.errors import InvalidArgumentError, ResourceError
 
 if TYPE_CHECKING:
@@ -104,7 +106,7 @@ def deterministic_device(device: torch.device) -> Iterator[None]:
         yield
         return
     try:
-        with _strict_float32():
+        with strict_arithmetic(device):
             yield
     except RuntimeError as error:
         if not any(words in str(error).lower() for words in _EXHAUSTED):
@@ -115,29 +117,6 @@ def deterministic_device(device: torch.device) -> Iterator[None]:
             f"{total / 2**30:.3g} GiB free); use a smaller chunk_peers or batch_size, "
             "fewer peers, or device='cpu'"
         ) from error
-
-
-@contextmanager
-def _strict_float32() -> Iterator[None]:
-    """Disable TF32 and cuDNN benchmarking for matrix products and convolutions.
-
-    Only torch's newer settings are used: once a user has set them, reading the older
-    ``allow_tf32`` fails, and so does entering ``cudnn.flags``, which reads it.
-    """
-    backends: Any = torch.backends
-    cudnn = backends.cudnn
-    products = (backends.cuda.matmul, cudnn.conv, cudnn.rnn)
-    precisions = [product.fp32_precision for product in products]
-    choices = cudnn.deterministic, cudnn.benchmark
-    try:
-        for product in products:
-            product.fp32_precision = "ieee"
-        cudnn.deterministic, cudnn.benchmark = True, False
-        yield
-    finally:
-        for product, precision in zip(products, precisions, strict=True):
-            product.fp32_precision = precision
-        cudnn.deterministic, cudnn.benchmark = choices
 
 
 def to_device(values: NDArray[Any], device: torch.device) -> Tensor:

@@ -10,20 +10,26 @@ of its memory is noted or raised:
     assert not gpu.waits
 
 ``engine.device`` is the only module of the package that asks torch for a GPU, so it
-alone is given a torch whose GPU is this one. Import this module before the process
-computes its first gradient: torch counts the devices then.
+alone is given a torch whose GPU is this one.
+
+These rules of CUDA hold too. The device has its own random generator, which is seeded
+only while the device is the current one, and it rejects a generator of the CPU. cuDNN
+differentiates recurrent layers only in training mode, and ``flatten_parameters`` moves
+their weights. Some kernels repeat their bits only in torch's deterministic mode.
 """
 
 import weakref
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
+from torch import nn
 from torch.utils import backend_registration
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
 
 from dfl_unlearn.engine import device
@@ -34,10 +40,76 @@ _COPIES = ("_to_copy", "copy", "copy_")
 _INDEXED = ("index", "index_put", "index_put_", "_index_put_impl_", "_unsafe_index")
 _READ = ("_local_scalar_dense", "equal", "is_nonzero", "nonzero", "masked_select")
 _PRODUCTS = ("mm", "bmm", "addmm", "baddbmm", "dot", "mv", "addmv")
+_ATOMIC = (  # they add in an arbitrary order
+    *("_adaptive_avg_pool2d_backward", "adaptive_max_pool2d_backward"),
+    *("_adaptive_avg_pool3d_backward", "avg_pool3d_backward"),
+    *("upsample_bilinear2d_backward", "grid_sampler_2d_backward"),
+    *("index_add", "index_add_", "scatter_add", "scatter_add_"),
+)
 
 if not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"):
     pytest.skip("needs a PyTorch with Python device backends", allow_module_level=True)
-backend_registration._setup_privateuseone_for_python_backend(KIND)
+
+
+class _Backend(backend_registration._DummyBackendModule):
+    """What ``torch.cuda`` is for a GPU."""
+
+    generator, is_current = torch.Generator(), True
+
+    def manual_seed(self, seed):
+        if self.is_current:
+            self.generator.manual_seed(seed)
+
+    def get_rng_state(self, place):
+        return self.generator.get_state()
+
+    def set_rng_state(self, state, place):
+        self.generator.set_state(state)
+
+    @contextmanager
+    def device(self, place):
+        before, self.is_current = self.is_current, True
+        try:
+            yield
+        finally:
+            self.is_current = before
+
+    def draw(self, func, *args, **kwargs):
+        """Run a random operation with the device's generator."""
+        if kwargs.get("generator") is not None:
+            raise RuntimeError(
+                f"Expected a '{KIND}' device type for generator but found 'cpu'"
+            )
+        with torch.random.fork_rng(devices=[]):
+            torch.set_rng_state(self.generator.get_state())
+            result = func(*args, **kwargs)
+            self.generator.set_state(torch.get_rng_state())
+        return result
+
+
+def _lstm_cell(from_input, from_state, cell, input_bias=None, state_bias=None):
+    gates = _biased(from_input, input_bias) + _biased(from_state, state_bias)
+    enter, keep, new, leave = gates.chunk(4, 1)
+    cell = keep.sigmoid() * cell + enter.sigmoid() * new.tanh()
+    return leave.sigmoid() * cell.tanh(), cell, gates
+
+
+def _gru_cell(from_input, from_state, state, input_bias=None, state_bias=None):
+    x = _biased(from_input, input_bias).chunk(3, 1)
+    h = _biased(from_state, state_bias).chunk(3, 1)
+    new = (x[2] + (x[0] + h[0]).sigmoid() * h[2]).tanh()
+    return new + (x[1] + h[1]).sigmoid() * (state - new), new
+
+
+def _biased(gates, bias):
+    return gates if bias is None else gates + bias
+
+
+_BACKEND = _Backend()
+backend_registration._setup_privateuseone_for_python_backend(KIND, _BACKEND)
+_KERNELS = torch.library.Library("aten", "IMPL")  # those that the CPU lacks
+_KERNELS.impl("_thnn_fused_lstm_cell", _lstm_cell, "AutogradPrivateUse1")
+_KERNELS.impl("_thnn_fused_gru_cell", _gru_cell, "AutogradPrivateUse1")
 
 
 class _Held(torch.Tensor):
@@ -65,6 +137,12 @@ class _Held(torch.Tensor):
     def data(self, other):
         self.inner = other.inner
 
+    def new_tensor(self, values, dtype=None):
+        return torch.tensor(values, dtype=dtype or self.dtype).to(self.device)
+
+    def tolist(self):
+        return self.cpu().tolist()
+
     def __repr__(self):
         return f"{KIND}({self.inner})"
 
@@ -79,18 +157,19 @@ class StandIn(TorchDispatchMode):
     Attributes:
         waits: What the host waited for, by the name of the operation, in order.
         launches: Operations and copies that the device was given; views are none.
-        rounded: Products and convolutions whose numbers were cut to TF32, or that need
-            not give the same bits again.
+        rounded: Operations whose numbers were cut to TF32, or that need not give the
+            same bits again.
         held: Bytes that tensors take on the device now.
         peak: The most that they took at a time.
     """
 
-    def __init__(self, memory=2**34):
+    def __init__(self, memory=2**34, *, current=True):
+        """``current=False`` is a GPU other than torch's current one, as is cuda:1."""
         super().__init__()
-        self.memory = memory
+        self.memory, self._current = memory, current
         self.waits, self.rounded = [], []
         self.launches = self.held = self.peak = 0
-        self._tensors, self._pinned = Counter(), set()
+        self._tensors, self._pinned = Counter(), weakref.WeakSet()
 
     @contextmanager
     def as_gpu(self, monkeypatch) -> Iterator["StandIn"]:
@@ -104,8 +183,19 @@ class StandIn(TorchDispatchMode):
             memory_allocated=lambda place: self.held,
             synchronize=lambda place: self.waits.append("synchronize"),
         )
-        with monkeypatch.context() as patch, self:
+        # Autograd has a thread for the device only if this module was imported before
+        # the process computed its first gradient, so none is used.
+        one_thread = torch.autograd.set_multithreading_enabled(False)
+        with one_thread, monkeypatch.context() as patch, self:
             patch.setattr(device, "torch", _Torch(cuda))
+            patch.setattr(_BACKEND, "is_current", self._current)
+            patch.setattr(_BACKEND, "generator", torch.Generator())
+            for name in ("lstm", "gru", "rnn_tanh", "rnn_relu"):
+                layer = partial(_recurrent, getattr(torch._VF, name))
+                patch.setitem(vars(torch._VF), name, layer)
+            patch.setattr(nn.RNNBase, "flatten_parameters", _flatten_parameters)
+            for name in ("tensor", "as_tensor"):
+                patch.setattr(torch, name, partial(_via_host, getattr(torch, name)))
             yield self
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
@@ -128,9 +218,13 @@ class StandIn(TorchDispatchMode):
         if not (func.is_view or "empty" in name or name == "_unsafe_view"):
             self.launches += ours or there
         inner_args, inner_kwargs = tree_map(_inner, (args, kwargs))
-        found = func(*inner_args, **inner_kwargs)
+        draws = there and torch.Tag.nondeterministic_seeded in func.tags
+        call = partial(_BACKEND.draw, func) if draws else func
+        found = call(*inner_args, **inner_kwargs)
         if name == "copy_":
             return args[0]
+        if ours and torch.Tag.inplace_view in func.tags:  # its shape changes too
+            return return_and_correct_aliasing(func, args, kwargs, args[0])
         given = {id(_inner(t)): t for t in tensors}  # of operations in place
 
         def outer(value):
@@ -144,9 +238,9 @@ class StandIn(TorchDispatchMode):
 
     def _pin(self, name, tensor):
         if name == "is_pinned":
-            return tensor.untyped_storage().data_ptr() in self._pinned
+            return tensor.untyped_storage() in self._pinned
         copy = tensor.clone()
-        self._pinned.add(copy.untyped_storage().data_ptr())
+        self._pinned.add(copy.untyped_storage())
         return copy
 
     def _copied(self, name, args, kwargs, there):
@@ -176,14 +270,12 @@ class StandIn(TorchDispatchMode):
             )
         if name in _READ or name.startswith("_unique"):
             self.waits.append(name)
-        if tensors[0].dtype == torch.float32:
-            flags = torch.backends
-            convolves = "convolution" in name
-            exact = flags.cudnn.conv if convolves else flags.cuda.matmul
-            if (convolves or name in _PRODUCTS) and (
-                exact.fp32_precision == "tf32"
-                or (convolves and not flags.cudnn.deterministic)
-            ):
+        if name in _ATOMIC and not torch.are_deterministic_algorithms_enabled():
+            self.rounded.append(name)
+        convolves = "convolution" in name
+        if tensors[0].dtype == torch.float32 and (convolves or name in _PRODUCTS):
+            varies = convolves and not torch.backends.cudnn.deterministic
+            if varies or _uses_tf32(convolves):
                 self.rounded.append(name)
 
     def _hold(self, inner):
@@ -218,6 +310,51 @@ class _Torch:
     @staticmethod
     def device(name):
         return torch.device(name.replace("cuda", KIND))
+
+
+def _uses_tf32(convolves):
+    cudnn, matmul = torch.backends.cudnn, torch.backends.cuda.matmul
+    if not hasattr(cudnn, "conv"):
+        return (cudnn if convolves else matmul).allow_tf32
+    return (cudnn.conv if convolves else matmul).fp32_precision == "tf32"
+
+
+@contextmanager
+def torch_before_2_9(monkeypatch):
+    """Hide the settings of TF32 that came with torch 2.9."""
+    cudnn = torch.backends.cudnn
+    with monkeypatch.context() as patch:
+        for owner in (type(cudnn), cudnn, cudnn.m):
+            for name in {"conv", "rnn"} & vars(owner).keys():
+                if isinstance(owner, type):
+                    patch.delattr(owner, name)
+                else:
+                    patch.delitem(vars(owner), name)
+        yield
+
+
+def _recurrent(layer, inputs, *more):
+    """Run a recurrent layer as CUDA does, with or without cuDNN."""
+    outputs = layer(inputs, *more)
+    training = more[5 if isinstance(more[1], list) else 6]  # packed: one more argument
+    by_cudnn = inputs.device.type == KIND and torch.backends.cudnn.enabled
+    # Raised early: an exception in a backward pass on this device aborts the process.
+    if by_cudnn and not training and outputs[0].requires_grad:
+        raise RuntimeError("cudnn RNN backward can only be called in training mode")
+    return outputs
+
+
+def _flatten_parameters(layer):
+    for weight in layer._flat_weights if torch.backends.cudnn.enabled else ():
+        if isinstance(weight, _Held):
+            weight.data = weight.detach().clone()
+
+
+def _via_host(make, *args, device=None, **kwargs):
+    """Make a tensor from Python's values, which bypasses the device's operations."""
+    if device is None or torch.device(device).type != KIND:
+        return make(*args, device=device, **kwargs)
+    return make(*args, **kwargs).to(device)
 
 
 def _inner(value):

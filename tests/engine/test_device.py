@@ -26,6 +26,7 @@ from dfl_unlearn.errors import (
     ResourceError,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.explicit_generator_dropout import Dropout
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
@@ -84,8 +85,8 @@ def test_a_gpu_takes_the_steps_of_torchs_optimizers(monkeypatch, name):
     assert_trains_alike(monkeypatch, "ring", unequal, "logistic", config)
 
 
-def test_a_gpu_trains_a_module_with_dropout_and_class_weights(monkeypatch):
-    layers = nn.Conv2d(1, 2, 3), nn.Dropout2d(0.3), nn.Flatten(), nn.Linear(72, 4)
+def test_a_gpu_trains_a_module_with_our_dropout_and_class_weights(monkeypatch):
+    layers = nn.Conv2d(1, 2, 3), Dropout(0.3), nn.Flatten(), nn.Linear(72, 4)
     loss = nn.CrossEntropyLoss(weight=torch.arange(1.0, 5.0))
     model = FlatModel.from_module(nn.Sequential(*layers), loss, start="fresh")
     assert_trains_alike(

@@ -66,7 +66,6 @@ ALLOWED = {
     "dfl_unlearn/models/modules/initialization.py": {
         "torch.random.fork_rng",
         "torch.set_rng_state",
-        "torch.cuda.manual_seed",
     },
     # Libraries draw weights before they load the stored ones. The user's generator is
     # put back, so that later draws do not depend on whether features were in the cache.

@@ -106,7 +106,7 @@ def requested_or_default_kernel(model: FlatModel, config: SimulationConfig) -> s
     The default is ``stacked`` for linear models and MLPs, ``convolutional`` for
       convolutions with max-pooling followed by such layers, ``ghost`` for larger models
       with any convolutions under clipping, and otherwise ``loop``. On a GPU it is
-      ``stacked`` or ``vmap``. ``probe`` acts as ``auto`` until
+      ``stacked``, or else ``vmap`` if that applies. ``probe`` acts as ``auto`` until
       ``engine.training.kernel_timing`` has measured. In bfloat16 it is ``loop``.
     """
     name = "auto" if config.kernel == "probe" else config.kernel
@@ -174,7 +174,9 @@ def requested_or_default_kernel(model: FlatModel, config: SimulationConfig) -> s
                 f"kernel: must be auto, vmap or loop with device={config.device!r}, "
                 f"or stacked for linear layers with ReLU, got {name!r}; use auto"
             )
-        return "vmap" if name == "auto" else name
+        if name == "auto":
+            return "vmap" if _batches_on_a_gpu(model) else "loop"
+        return name
     fits = {
         "stacked": model.structure is not None,
         "convolutional": model.convolutions is not None,
@@ -193,6 +195,14 @@ def requested_or_default_kernel(model: FlatModel, config: SimulationConfig) -> s
             f"{needed[name]}, got {name!r}; use auto"
         )
     return name
+
+
+def _batches_on_a_gpu(model: FlatModel) -> bool:
+    """Return whether vmap may apply; it lacks rules for CUDA's recurrent kernels."""
+    recurrent = nn.RNNBase | nn.LSTMCell | nn.GRUCell
+    return not model.reads_texts and not any(
+        isinstance(part, recurrent) for _, part in model.modules()
+    )
 
 
 def _ghost_unsupported_reason(model: FlatModel, config: SimulationConfig) -> str:

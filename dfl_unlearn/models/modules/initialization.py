@@ -6,7 +6,7 @@ Fresh parameters are drawn by the layers' initializers from a given generator.
 import copy
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from inspect import signature
 from typing import Literal
 
@@ -39,6 +39,12 @@ def module_initial_params(
     return torch.cat([part.to(kind) for part in parts])
 
 
+def computing_device(module: nn.Module, params: Tensor) -> torch.device:
+    """Return the device of ``params`` if it is a GPU, else that of the module."""
+    weight = next(module.parameters(), params)
+    return (weight if params.device.type == "cpu" else params).device
+
+
 @contextmanager
 def use_as_global_rng(
     generator: torch.Generator, device: torch.device | None = None
@@ -50,12 +56,18 @@ def use_as_global_rng(
     ``generator`` is on the CPU and is not advanced. ``device`` is a GPU on which the
     code also draws, or None.
     """
-    elsewhere = device is not None and device.type == "cuda"
-    with torch.random.fork_rng(devices=[device] if elsewhere else []):
+    if device is None or device.type in ("cpu", "meta"):
+        with torch.random.fork_rng(devices=[]):
+            torch.set_rng_state(generator.get_state())
+            yield
+        return
+    backend = torch.get_device_module(device)
+    with torch.random.fork_rng(devices=[device], device_type=device.type):
         torch.set_rng_state(generator.get_state())
-        if elsewhere:
-            here = torch.default_generator
-            torch.cuda.manual_seed(int(torch.randint(2**62, (), generator=here)))
+        seed = int(torch.randint(2**62, (), generator=torch.default_generator))
+        # Only the current GPU is seeded, which is the first unless another is selected.
+        with getattr(backend, "device", nullcontext)(device):
+            backend.manual_seed(seed)
         yield
 
 
@@ -70,7 +82,8 @@ def frozen_params_to_buffers(module: nn.Module) -> nn.Module:
 
 
 def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
-    """Reinitialize every layer from a generator, children first."""
+    """Move a module to the CPU and reinitialize every layer, children first."""
+    module.cpu()  # on a GPU, layers would draw from another generator
     with use_as_global_rng(generator):
         for layer in reversed(list(module.modules())):
             reset = getattr(layer, "reset_parameters", None) or getattr(
