@@ -19,6 +19,8 @@ class FittedTransform:
         mean: The mean of the public samples' features ``(K,)``, or None.
         directions: Their whitening matrix ``(K, whiten)``, or None.
         cache_key: Key of the ``FeatureCache`` that may hold the features, or None.
+        foreign: Whether another device or batch size than the default computed any
+            feature, so that recomputing it may give other bits.
     """
 
     source: str = ""
@@ -26,6 +28,7 @@ class FittedTransform:
     mean: Tensor | None = field(default=None, repr=False)
     directions: Tensor | None = field(default=None, repr=False)
     cache_key: str | None = None
+    foreign: bool = False
 
 
 def inputs_digest(*batches: TensorBatch) -> str:

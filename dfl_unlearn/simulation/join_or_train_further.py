@@ -41,7 +41,10 @@ from dfl_unlearn.engine.training.privacy_spending import spend_training_privacy_
 from dfl_unlearn.engine.training.resumable_state import TrainingSnapshot
 from dfl_unlearn.errors import RefusedError, UnsupportedRequestError
 from dfl_unlearn.simulation.folder.commit_request import commit_join
-from dfl_unlearn.simulation.folder.cross_platform_tolerance import with_this_platform
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
+    feature_platforms,
+    with_this_platform,
+)
 from dfl_unlearn.simulation.folder.format_version import JOINS
 from dfl_unlearn.simulation.folder.joined_peers import write_join
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -277,7 +280,8 @@ def _store_join(run: TrainedRun, joined: TrainedRun) -> TrainedRun:
             **manifest,
             JOINS: [*manifest.get(JOINS, ()), entry],
             "training": config_to_dict(joined.config),
-            "info": with_this_platform(manifest["info"]) | _noted(run, "join"),
+            "info": with_this_platform(manifest["info"], feature_platforms(joined.data))
+            | _noted(run, "join"),
         }
         if cost := joined.info.get(PREPARATION):
             after["info"][PREPARATION] = cost

@@ -65,6 +65,7 @@ from dfl_unlearn.simulation.folder.commit_request import PERSONAL, finish_commit
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     PLATFORMS,
     TOLERANCE,
+    feature_platforms,
     loss_distance,
     replays_bitwise,
     report_tolerance,
@@ -181,7 +182,9 @@ def create_resumable_run(folder: RunFolder, plan: TrainingPlan) -> UnfinishedRun
     manifest = initial_manifest(folder.name, topology, data, model, config) | {
         "ledger": list(ledger.head),
         "planned": [_planned_rounds_entry(0, config.rounds, ledger)],
-        "info": with_this_platform({"arithmetic": arithmetic, PLATFORMS: []}),
+        "info": with_this_platform(
+            {"arithmetic": arithmetic, PLATFORMS: feature_platforms(data)}
+        ),
         "start": write_initial_params(folder, model),
     }
     write_manifest(folder, manifest)

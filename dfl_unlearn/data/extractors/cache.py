@@ -4,6 +4,9 @@ Samples are keyed by a hash of their content. A different partition, a larger su
 a few poisoned samples therefore only compute what is new, and an interrupted extraction
 resumes. If the cache cannot be used, a warning is logged and the features are computed
 without it.
+
+A run folder recomputes its features on the CPU with the default batch size. Entries
+that were computed otherwise may differ in their last bits, and are marked *foreign*.
 """
 
 import logging
@@ -20,6 +23,7 @@ from dfl_unlearn.data.formats.search_path_and_subsets import cache_folder
 
 _VERSION = 1  # of preprocessing and pooling; increment when either changes
 _TABLE = "CREATE TABLE IF NOT EXISTS features (row BLOB PRIMARY KEY, value, crc)"
+_FOREIGN = "CREATE TABLE IF NOT EXISTS foreign_rows (row BLOB PRIMARY KEY)"
 
 _log = logging.getLogger(__name__)
 
@@ -38,10 +42,15 @@ def feature_cache_key(options: FeatureOptions, *parts: str) -> str:
 
 
 class FeatureCache:
-    """Cached features of one extractor, as bytes keyed by sample hash."""
+    """Cached features of one extractor, as bytes keyed by sample hash.
 
-    def __init__(self, key: str | None) -> None:
+    Attributes:
+        saw_foreign: Whether a foreign entry was returned, or given to ``write``.
+    """
+
+    def __init__(self, key: str | None, *, reuse_foreign: bool = True) -> None:
         """Choose the cache file; a key of None disables caching."""
+        self._reuse_foreign, self.saw_foreign = reuse_foreign, False
         self._path = None if key is None else features_folder() / f"{key[:32]}.sqlite"
 
     def read(self, rows: Iterable[bytes]) -> dict[bytes, bytes]:
@@ -51,14 +60,19 @@ class FeatureCache:
             return found
         query = "SELECT value, crc FROM features WHERE row = ?"
         with self._disable_on_error(), closing(_open_database(self._path)) as base:
+            foreign = {row for (row,) in base.execute("SELECT row FROM foreign_rows")}
             for row in rows:
+                if row in foreign and not self._reuse_foreign:
+                    continue
                 for value, crc in base.execute(query, (row,)):
                     if isinstance(value, bytes) and zlib.crc32(row + value) == crc:
                         found[row] = value
+                        self.saw_foreign |= row in foreign
         return found
 
-    def write(self, entries: Mapping[bytes, bytes]) -> None:
+    def write(self, entries: Mapping[bytes, bytes], *, foreign: bool = False) -> None:
         """Store entries in a single transaction."""
+        self.saw_foreign |= foreign and bool(entries)
         if self._path is None or not entries:
             return
         lines = [(row, x, zlib.crc32(row + x)) for row, x in entries.items()]
@@ -68,6 +82,12 @@ class FeatureCache:
             base,
         ):
             base.executemany("REPLACE INTO features VALUES (?, ?, ?)", lines)
+            base.executemany(
+                "REPLACE INTO foreign_rows VALUES (?)"
+                if foreign
+                else "DELETE FROM foreign_rows WHERE row = ?",
+                [(row,) for row in entries],
+            )
 
     def files(self) -> list[Path]:
         """Return the cache file and any journal that a killed process left."""
@@ -93,6 +113,7 @@ def _open_database(path: Path) -> sqlite3.Connection:
     base = sqlite3.connect(path, timeout=60)
     try:
         base.execute(_TABLE)
+        base.execute(_FOREIGN)
     except sqlite3.Error:
         base.close()
         raise

@@ -1,6 +1,8 @@
 """Batched feature extraction with deduplication, caching and progress output."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from hashlib import sha256
 from itertools import zip_longest
 
@@ -9,6 +11,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core.bfloat16 import Bfloat16Mode, warn_if_emulated
+from dfl_unlearn._core.gpu_arithmetic import strict_arithmetic
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.extractors.cache import FeatureCache
 from dfl_unlearn.data.extractors.interface import (
@@ -33,11 +36,16 @@ def extract_features(
     options: FeatureOptions,
     *,
     texts: bool,
+    cache: FeatureCache | None = None,
 ) -> list[Tensor]:
     """Return float32 features ``(R, K)`` of each part; the first must not be empty."""
-    size = _batch_size(extractor, options, texts)
+    size, device = _batch_size(extractor, options, texts), options.torch_device()
+    # What a run folder would recompute them with:
+    stored = replace(options, device="cpu", batch_size=None)
+    stored = replace(stored, **options.rounding())
+    foreign = device.type != "cpu" or size != _batch_size(extractor, stored, texts)
     keys = [sample_hashes(part, texts) for part in parts]
-    cache = FeatureCache(extractor.key if options.cache else None)
+    cache = cache or FeatureCache(extractor.key if options.cache else None)
     known = cache.read({key for each in keys for key in each})
     missing: dict[tuple[object, ...], dict[bytes, Tensor]] = {}  # by dtype and shape
     for part, named in zip(parts, keys, strict=True):
@@ -48,15 +56,17 @@ def extract_features(
         network, total = extractor.load(), sum(map(len, missing.values()))
         reduced = options.precision == "bfloat16"
         if reduced:
-            network = _in_bfloat16(network, options.torch_device())
+            network = _in_bfloat16(network, device)
         label = f"features of {extractor.name}"
+        store = partial(cache.write, foreign=foreign)
         with (
+            strict_arithmetic(device),
             showing_progress(options.progress),
             phase(label, total, unit="samples") as work,
         ):
             for rows in missing.values():
                 known |= _compute_and_cache(
-                    network, rows, size, cache, work.advance, by_content=reduced
+                    network, rows, size, store, work.advance, by_content=reduced
                 )
     width = len(known[keys[0][0]]) // 4
     joined = (bytearray().join(known[key] for key in each) for each in keys)
@@ -157,7 +167,7 @@ def _compute_and_cache(
     network: Network,
     rows: Mapping[bytes, Tensor],
     size: int,
-    cache: FeatureCache,
+    store: Callable[[Mapping[bytes, bytes]], None],
     advance: Callable[[int], None],
     *,
     by_content: bool,
@@ -181,11 +191,11 @@ def _compute_and_cache(
             for slot, key in slots.items():
                 found[key] = waiting[key] = features[slot].numpy().tobytes()
             if len(waiting) >= _KEPT_EVERY:
-                cache.write(waiting)
+                store(waiting)
                 waiting.clear()
             advance(len(taken))
     finally:
-        cache.write(waiting)
+        store(waiting)
     return found
 
 

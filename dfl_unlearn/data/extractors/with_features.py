@@ -22,7 +22,7 @@ from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import INPUT_TYPES, TensorBatch
 from dfl_unlearn.data.extractors import random_features
-from dfl_unlearn.data.extractors.cache import feature_cache_key
+from dfl_unlearn.data.extractors.cache import FeatureCache, feature_cache_key
 from dfl_unlearn.data.extractors.extraction import extract_features, sample_hashes
 from dfl_unlearn.data.extractors.interface import Extractor, FeatureOptions, Network
 from dfl_unlearn.data.extractors.pretrained import pretrained_extractor
@@ -68,12 +68,14 @@ def replace_with_features(
     own: Callable[..., Any] | None = None,
     public: Any = None,
     fitted: FittedTransform | None = None,
+    reuse_foreign: bool = True,
 ) -> PeerData:
     """Return the data with its inputs replaced by unit-norm features.
 
     ``own`` is a module or function to use instead of the one that ``options`` names.
     ``public`` holds inputs that belong to no peer, for centring and whitening.
     ``fitted`` is a stored run's transform, which is used instead of fitting one.
+    ``reuse_foreign`` accepts cached features from another device or batch size.
     """
     if data.extractor is not None:
         raise DataError(
@@ -100,7 +102,11 @@ def replace_with_features(
     triggered = _backdoored_test_images(data)
     batches = [data.store, data.test, *(data.own_tests or ()), *triggered]
     parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
-    features = extract_features(extractor, parts, options, texts=data.texts)
+    key = extractor.key if options.cache else None
+    cache = FeatureCache(key, reuse_foreign=reuse_foreign)
+    features = extract_features(
+        extractor, parts, options, texts=data.texts, cache=cache
+    )
     centring = None if centre is None else features.pop()
     fitted = fitted or _fit_transform(centring, options.whiten)
     mapped = _unit_ball_map(fitted.mean, fitted.directions)
@@ -111,6 +117,7 @@ def replace_with_features(
     fitted = replace(
         fitted,
         cache_key=extractor.key,
+        foreign=cache.saw_foreign,
         source=inputs_digest(data.store, data.test, *(data.own_tests or ())),
         result=inputs_digest(store, test, *others[: len(data.own_tests or ())]),
     )

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.kernels.compiler import compiler_version
 from dfl_unlearn.engine.platform_fingerprint import processor_and_libraries
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import History
@@ -45,6 +46,11 @@ def this_platform(info: Mapping[str, Any]) -> str:
         with suppress(DflUnlearnError, OSError):
             found += compiler_version()
     return sha256(found.encode()).hexdigest()[:16]
+
+
+def feature_platforms(data: PeerData) -> list[str]:
+    """Return the platforms, other than this one, that computed the data's features."""
+    return [UNKNOWN] if data.transform is not None and data.transform.foreign else []
 
 
 def stored_platforms(known: Mapping[str, Any]) -> list[str]:

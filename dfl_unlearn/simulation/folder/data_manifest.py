@@ -225,7 +225,8 @@ def extract_stored_features(
             mean=stored.get("mean"), directions=stored.get("directions")
         )
     asked = _locate_feature_extractor(folder, asked)
-    return replace_with_features(data, asked, fitted=fitted)
+    tolerant = not computed_only_here(manifest)
+    return replace_with_features(data, asked, fitted=fitted, reuse_foreign=tolerant)
 
 
 def _release_of_data(manifest: Mapping[str, Any]) -> int:

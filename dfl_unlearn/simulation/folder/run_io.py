@@ -70,6 +70,7 @@ from dfl_unlearn.simulation.folder.config_and_request_json import (
 )
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     PLATFORMS,
+    feature_platforms,
     stored_platforms,
     with_this_platform,
 )
@@ -622,5 +623,5 @@ def initial_manifest(
         "keyed": True,
         "noise_self_check": list(noise_self_check()),
         "versions": versions(),
-        "info": {PLATFORMS: []},
+        "info": {PLATFORMS: feature_platforms(data)},
     }
