@@ -44,7 +44,8 @@ def forget(
 
     Args:
         model: The model, with its texts.
-        params: Its parameters or its adapter, shape ``(P,)``; not modified.
+        params: Its parameters or its adapter, shape ``(P,)``; not modified. The method
+            runs on a GPU if they or the model's network are on one.
         texts: Indices of the forget set.
         method: A method, or its registered name for default settings.
         retain: Indices of the retain set that the method may read; None is all others.

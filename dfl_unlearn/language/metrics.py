@@ -19,6 +19,7 @@ from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import auc
+from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LanguageModel, token_log_likelihood
 from dfl_unlearn.language.texts import Document, QAPair, Text
@@ -88,10 +89,13 @@ def token_losses(
     model: LanguageModel, params: Tensor, texts: Sequence[Text]
 ) -> list[Array]:
     """Return the negative log-likelihood of each answer token, per text."""
+    params = model.placed(params)
     named, found = model.named(params), []
     for start in range(0, len(texts), _ROWS):
         batch = model.encoder.encode(texts[start : start + _ROWS])
-        losses = -token_log_likelihood(model.logits(named, batch), batch).double()
+        with deterministic_device(params.device):
+            logits = model.logits(named, batch)
+            losses = -token_log_likelihood(logits, batch).cpu().double()
         for row, counted in zip(losses.numpy(), batch.counted.numpy(), strict=True):
             found.append(row[counted])
     return found

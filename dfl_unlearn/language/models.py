@@ -24,6 +24,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     UnsupportedModelError,
@@ -39,6 +40,7 @@ from dfl_unlearn.language.model_loading import (
 )
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.initialization import computing_device
 from dfl_unlearn.models.modules.pretraining_assumptions import (
     Saw,
     base_model_assumption,
@@ -83,12 +85,10 @@ class LanguageModel(FlatModel):
     Attributes:
         texts: The texts that the input indices refer to.
         encoder: Tokenizes the texts.
-        start: The pretrained parameters, shape ``(P,)``.
-        cpu_only: Name of this kind of model in the error that rejects a GPU.
+        start: The pretrained parameters, shape ``(P,)``, on the CPU.
     """
 
     reads_texts = True
-    cpu_only = "language models"
 
     def __init__(
         self,
@@ -102,7 +102,8 @@ class LanguageModel(FlatModel):
 
         Args:
             network: A causal language model of transformers. Trainable weights are
-                copied, frozen ones are shared.
+                copied, frozen ones are shared. If it is on a GPU, methods, metrics and
+                generation compute there.
             encoder: An encoder with the model's tokenizer.
             texts: The texts that the input indices refer to.
             saw: The data that produced the network and the tokenizer: ``no_data``,
@@ -121,7 +122,8 @@ class LanguageModel(FlatModel):
             l2=0.0,
         )
         parts = [p.detach().reshape(-1).clone() for p in self._module.parameters()]
-        self.start, self.saw = torch.cat(parts), saw
+        self.start, self.saw = torch.cat(parts).cpu(), saw
+        self._moved_buffers: dict[torch.device, dict[str, Tensor]] = {}
         self.condition = base_model_assumption(saw, type(self).__name__)
         self._constants = self.condition
 
@@ -159,6 +161,10 @@ class LanguageModel(FlatModel):
         flat = params.detach().clone().requires_grad_()
         parts = self.named(flat.detach()).items()
         return flat, {name: part.detach().requires_grad_() for name, part in parts}
+
+    def placed(self, params: Tensor) -> Tensor:
+        """Return the parameters on their own GPU, or else on the network's device."""
+        return params.to(computing_device(self._module, params))
 
     def logits(self, named: Mapping[str, Tensor], batch: Encoded) -> Tensor:
         """Return the next-token logits ``(B, T - 1, V)``, in at least float32.
@@ -210,14 +216,16 @@ class LanguageModel(FlatModel):
     ) -> list[str]:
         """Return the greedy continuations of left-padded prompts."""
         network, tokenizer = self.network(params), self.encoder.tokenizer
-        return generate_greedy(network, tokenizer, asked.inputs(params), most_tokens)
+        like = params.new_empty(0).to(next(network.parameters()).device)
+        with deterministic_device(like.device):
+            return generate_greedy(network, tokenizer, asked.inputs(like), most_tokens)
 
     def backbone_digest(self) -> str:
         """Return the SHA-256 of the frozen weights and buffers."""
         digest = sha256()
         for name, value in sorted(self._buffers.items()):
             digest.update(name.encode())
-            digest.update(value.reshape(-1).view(torch.uint8).numpy().tobytes())
+            digest.update(value.cpu().reshape(-1).view(torch.uint8).numpy().tobytes())
         return digest.hexdigest()
 
     def save(self, params: Tensor, folder: str | Path) -> Path:
@@ -242,13 +250,22 @@ class LanguageModel(FlatModel):
     def _forward_with_params(
         self, named: Mapping[str, Tensor], batch: Encoded, **more: Any
     ) -> Any:
-        like = _parameter_dtype(named)
+        like = next(iter(named.values()))
         constants = {
-            name: value.to(like) if value.is_floating_point() else value
-            for name, value in self._buffers.items()
+            name: value.to(like) if value.is_floating_point() else value.to(like.device)
+            for name, value in self._buffers_for(like.device).items()
         }
         given = {"batch": batch, **more}
         return functional_call(self._module, {**named, **constants}, (None,), given)
+
+    def _buffers_for(self, device: torch.device) -> Mapping[str, Tensor]:
+        """Return the frozen weights; they are copied to a GPU only once."""
+        if device.type == "cpu":
+            return self._buffers
+        if device not in self._moved_buffers:
+            moved = {name: value.to(device) for name, value in self._buffers.items()}
+            self._moved_buffers[device] = moved
+        return self._moved_buffers[device]
 
     def network(self, params: Tensor) -> Any:
         """Return the underlying transformers model, loaded with these parameters.
@@ -378,12 +395,6 @@ class _TextLossModule(nn.Module):
         self, numbers: Tensor | None, batch: Encoded | None = None, **more: Any
     ) -> Any:
         like = next(self.parameters())
-        if like.device.type != "cpu":
-            raise InvalidArgumentError(
-                f"device: must be 'cpu' for language models, got '{like.device}'; "
-                "leave out device in SimulationConfig, or move the parameters with "
-                ".cpu()"
-            )
         if batch is not None:
             return self.network(**batch.inputs(like), use_cache=False, **more)
         assert numbers is not None
@@ -391,17 +402,17 @@ class _TextLossModule(nn.Module):
             raise InvalidArgumentError(
                 "texts: must be at least one, got none; use on()"
             )
-        chosen = self.encoded.take(numbers[:, 0].long())
+        chosen = self.encoded.take(numbers[:, 0].long().cpu())
         outputs = self.network(**chosen.inputs(like), use_cache=False)
         likelihood = sequence_log_likelihood(outputs.logits[:, :-1], chosen)
-        return -likelihood / chosen.counted.sum(dim=1)
+        return -likelihood / chosen.counted.sum(dim=1).to(like.device)
 
 
 def token_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
     """Return the log-likelihood of every answer token, 0 elsewhere, ``(B, T - 1)``."""
-    labels = batch.labels[:, 1:].clamp(min=0)
+    labels = batch.labels[:, 1:].clamp(min=0).to(logits.device)
     found = logits.log_softmax(dim=-1).gather(-1, labels[..., None])[..., 0]
-    return torch.where(batch.counted, found, 0)
+    return torch.where(batch.counted.to(found.device), found, 0)
 
 
 def sequence_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
@@ -438,7 +449,8 @@ def _copy_without_dropout(network: nn.Module) -> nn.Module:
 def _init_lora_a(a: Tensor, generator: torch.Generator) -> None:
     """Initialize an adapter's A in place, as peft does."""
     bound = 1 / a.shape[1] ** 0.5
-    a.uniform_(-bound, bound, generator=generator)
+    drawn = torch.empty_like(a, device="cpu")
+    a.copy_(drawn.uniform_(-bound, bound, generator=generator))
 
 
 def _add_residual_matrix(adapted: Any) -> None:
@@ -450,7 +462,8 @@ def _add_residual_matrix(adapted: Any) -> None:
 
     layer = adapted.base_layer
     size = adapted.out_features, adapted.in_features
-    layer.register_parameter("residual", nn.Parameter(torch.zeros(size)))
+    zeros = torch.zeros(size, device=layer.weight.device)
+    layer.register_parameter("residual", nn.Parameter(zeros))
     layer.register_forward_hook(more)
 
 

@@ -138,8 +138,12 @@ class Encoded:
         return replace(found, pictured=pictured, pixels=self.pixels[place])
 
     def inputs(self, like: Tensor) -> dict[str, Tensor]:
-        """Return the inputs of a transformers model; images take ``like``'s dtype."""
-        given = {"input_ids": self.ids, "attention_mask": self.mask}
+        """Return the inputs of a transformers model, on the device of ``like``.
+
+        Images also take its dtype. The batch itself stays on the CPU.
+        """
+        ids, mask = self.ids.to(like.device), self.mask.to(like.device)
+        given = {"input_ids": ids, "attention_mask": mask}
         if self.pixels is not None and len(self.pixels):
             given["pixel_values"] = self.pixels.to(like)
         return given
@@ -187,7 +191,8 @@ class Packed(Encoded):
 
     def inputs(self, like: Tensor) -> dict[str, Tensor]:
         """Return the model inputs; a new text begins where the positions reset."""
-        return {"input_ids": self.ids, "position_ids": self.places}
+        ids, places = self.ids.to(like.device), self.places.to(like.device)
+        return {"input_ids": ids, "position_ids": places}
 
 
 class Asked(Encoded):

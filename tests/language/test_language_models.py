@@ -163,15 +163,6 @@ def test_texts_in_one_row_know_nothing_of_each_other():
     assert wide.ids.shape[1] == batch.ids.shape[1]
 
 
-def test_a_language_model_says_that_it_runs_on_the_cpu_alone():
-    model = whole()
-    elsewhere = model.start.to("meta")  # any device that is no CPU
-    with pytest.raises(InvalidArgumentError, match="must be 'cpu' for language models"):
-        model.sample_losses(elsewhere, model.rows([0]))
-    with pytest.raises(InvalidArgumentError, match="got 'meta'; leave out device"):
-        forget(model, elsewhere, [0], "npo")
-
-
 @pytest.mark.parametrize("method", ["gif", "graph-eraser"])
 def test_methods_for_graphs_are_refused_for_texts(method):
     model = whole()

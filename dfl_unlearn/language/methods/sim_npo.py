@@ -68,7 +68,8 @@ class SimNpo:
         """Return the weighted sum of the SimNPO loss and the retain loss."""
         batch = step.encode(step.forget)
         likelihood = sequence_log_likelihood(step.logits(batch), batch)
-        gone = sim_npo(-likelihood / batch.counted.sum(dim=1), self.beta, self.margin)
+        tokens = batch.counted.sum(dim=1).to(likelihood.device)
+        gone = sim_npo(-likelihood / tokens, self.beta, self.margin)
         return self.forget_weight * gone + self.retain_weight * step.retained_loss()
 
     @property

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.language.models import LanguageModel, token_log_likelihood
 from dfl_unlearn.language.multimodal.data import (
     ConceptSpec,
@@ -174,7 +175,9 @@ def _c_dis_and_masked_perplexity(
     """Return C-Dis on the original answers, and their perplexity without the name."""
     tokens = name_tokens(model.encoder, name)
     batch = model.encoder.encode(list(old))
-    first, now = (model.logits(model.named(row), batch) for row in (before, params))
+    rows = model.placed(before), model.placed(params)
+    with deterministic_device(rows[1].device):
+        first, now = (model.logits(model.named(row), batch).cpu() for row in rows)
     apart = [
         concept_distance(a[counted], b[counted], tokens)
         for a, b, counted in zip(first, now, batch.counted, strict=True)

@@ -163,7 +163,9 @@ class Siu:
                 old = [old_tokens(encoder, text, counted.shape[1]) for text in part]
                 kept.append(torch.stack(old)[counted])
         now = torch.cat(logits)
-        loss = self.answer_weight * F.cross_entropy(now, torch.cat(labels))
+        loss = self.answer_weight * F.cross_entropy(
+            now, torch.cat(labels).to(now.device)
+        )
         if not self.stay_weight:
             return loss
         assert self.concept is not None
@@ -207,6 +209,7 @@ def dual_masked(before: Tensor, now: Tensor, kept: Tensor, others: Tensor) -> Te
     probability away from the masked tokens.
     """
     old, new = before.log_softmax(-1), now.log_softmax(-1)
+    kept, others = kept.to(now.device), others.to(now.device)
     terms = (others * old.exp() * (old - new)).sum(dim=-1)
     return (terms * kept).sum() / kept.sum()
 

@@ -15,6 +15,7 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.language.metrics import mean_losses
 from dfl_unlearn.language.models import LanguageModel
@@ -90,13 +91,13 @@ def relearned(
         raise InvalidArgumentError(
             f"steps: must be increasing and at least 0, got {tuple(steps)}"
         )
-    flat, leaves = model.leaves(params)
+    flat, leaves = model.leaves(model.placed(params))
     optimizer = torch.optim.AdamW(
         [flat], lr=learning_rate, weight_decay=0.0, fused=True
     )
     batch = model.encoder.encode(list(shown))
     found = []
-    with limited_threads(1):
+    with limited_threads(1), deterministic_device(flat.device):
         for number in range(max(steps) + 1):
             if number:
                 gradient = answer_cross_entropy_gradient(model, leaves, batch)

@@ -73,7 +73,7 @@ def answer_kl_divergence(before: Tensor, now: Tensor, batch: Encoded) -> Tensor:
     terms = F.kl_div(
         now.log_softmax(-1), before.log_softmax(-1), reduction="none", log_target=True
     ).sum(dim=-1)
-    return (terms * batch.counted).sum() / batch.counted.sum()
+    return _mean_over_answers(terms, batch)
 
 
 def hidden_state_mse(now: Tensor, target: Tensor, batch: Encoded) -> Tensor:
@@ -82,4 +82,9 @@ def hidden_state_mse(now: Tensor, target: Tensor, batch: Encoded) -> Tensor:
     ``now`` has shape ``(B, T, d)``; ``target`` has the same shape, or ``(d,)``.
     """
     apart = (now - target).square().mean(dim=-1)[:, 1:]
-    return (apart * batch.counted).sum() / batch.counted.sum()
+    return _mean_over_answers(apart, batch)
+
+
+def _mean_over_answers(values: Tensor, batch: Encoded) -> Tensor:
+    counted = batch.counted.to(values.device)
+    return (values * counted).sum() / counted.sum()

@@ -20,6 +20,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     check_task,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 FORGETS: frozenset[TaskPart] = frozenset({"texts", "forget_inputs"})
@@ -183,6 +184,7 @@ class TextStep:
         return self.model.texts_of(TensorBatch(data.inputs[order], data.labels[order]))
 
 
+@on_task_device
 def follow(
     method: TextMethod,
     task: LocalTask[TensorBatch],

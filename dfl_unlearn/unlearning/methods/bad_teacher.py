@@ -32,6 +32,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     untrained_params,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
@@ -66,6 +67,7 @@ class BadTeacher:
         )
         validate.number(temperature=self.temperature, above=0, error=wrong)
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the student's parameters."""
         same = unchanged(self, task)

@@ -31,6 +31,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
@@ -62,6 +63,7 @@ class BoundaryExpand:
             epochs=self.epochs, batch_size=self.batch_size, optimizer=self.optimizer
         )
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters without the extra output."""
         same = unchanged(self, task)
@@ -78,7 +80,9 @@ class BoundaryExpand:
             for batch in work.batches(task.forget, self.batch_size, epoch=epoch):
                 added = work.features(batch.inputs) @ extra[:-1] + extra[-1]
                 logits = torch.cat([work.logits(batch.inputs), added[:, None]], dim=1)
-                target = torch.full((len(batch),), logits.shape[1] - 1)
+                target = torch.full(
+                    (len(batch),), logits.shape[1] - 1, device=logits.device
+                )
                 loss = functional.cross_entropy(logits, target)
                 # The backward pass that is counted is the one through the model.
                 (extra.grad,) = torch.autograd.grad(loss, extra, retain_graph=True)

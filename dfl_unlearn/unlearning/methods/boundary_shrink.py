@@ -39,6 +39,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
 from dfl_unlearn.unlearning.single_model.parameter_importance import CUT
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork, descend
 
 
@@ -79,6 +80,7 @@ class BoundaryShrink:
         validate.number(bound=self.bound, above=0, error=wrong)
         validate.one_of(("other", "predicted"), target=self.target)
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after training on the neighbours' labels."""
         same = unchanged(self, task)

@@ -46,6 +46,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     uses_of,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 ROUNDING = 17
@@ -132,6 +133,7 @@ class DualOptim:
         served: frozenset[ForgetKind] = getattr(self.base, "kinds", every)
         return served
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the base's steps."""
         same = unchanged(self, task)

@@ -19,6 +19,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork, descend
 
 
@@ -47,6 +48,7 @@ class FineTune:
             epochs=self.epochs, batch_size=self.batch_size, optimizer=self.optimizer
         )
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the epochs."""
         same = unchanged(self, task)

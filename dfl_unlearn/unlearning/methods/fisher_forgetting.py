@@ -34,6 +34,7 @@ from dfl_unlearn.unlearning.single_model.parameter_importance import (
     CUT,
     mean_squared_gradients,
 )
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 _LARGEST, _LARGEST_LAST = 1e3, 1e2  # bounds on 1 / F
@@ -58,6 +59,7 @@ class FisherForgetting:
         """Validate the hyperparameters."""
         validate.number(alpha=self.alpha, above=0, error=InvalidHyperparameterError)
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters with noise."""
         same = unchanged(self, task)
@@ -77,7 +79,7 @@ class FisherForgetting:
             draw=16,
         )
         return work.outcome(
-            params=mean + variance.sqrt() * noise,
+            params=mean + variance.sqrt() * noise.to(mean.device),
             info={"mean_noise_std": float(variance.sqrt().mean())},
         )
 

@@ -27,6 +27,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 PROBE = 16
@@ -79,6 +80,7 @@ class GradientAscent:
             parts |= {"retain_inputs", "retain_labels"}
         return frozenset(parts)
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the epochs, or at the early stop."""
         same = unchanged(self, task)

@@ -25,6 +25,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork, descend
 
 
@@ -70,6 +71,7 @@ class L1Sparse:
         """Return the weight of the l1 term in an epoch, counted from 0."""
         return self.alpha * max(0.0, 1 - epoch / (self.epochs - self.plain_epochs))
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the epochs."""
         same = unchanged(self, task)

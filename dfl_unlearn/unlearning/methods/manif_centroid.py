@@ -36,6 +36,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
@@ -79,6 +80,7 @@ class ManifCentroid:
         validate.number(preservation=self.preservation, at_least=0, error=wrong)
         validate.of_type(LocalOptimizer, optimizer=self.optimizer)
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps.
 

@@ -73,6 +73,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     untrained_params,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 _POSITIVES = 16  # random stream of p_u; smaller numbers are batch orders
@@ -185,6 +186,7 @@ class ManifSmc:
             parts.add("class_count")
         return frozenset(parts)
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the epochs over the forget set.
 
@@ -314,7 +316,7 @@ class _ManifSmcRun:
         count, k = self.near.shape
         generator = self.work.generator(round=epoch, draw=_POSITIVES)
         which = torch.randint(k, (count, 1), generator=generator)
-        return self.near.gather(1, which)[:, 0]
+        return self.near.gather(1, which.to(self.near.device))[:, 0]
 
     def triplet(self, embed: Embed, rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return anchor, positive and negative of some forget samples: ``(B, d)``."""

@@ -30,6 +30,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
     unchanged,
 )
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.train_from_scratch import (
     TrainingRecipe,
     repeat_training,
@@ -95,6 +96,7 @@ class Retrain:
     def _replays_recorded_training(self) -> bool:
         return self.coupled and self.recipe is None
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters of a model that never saw the forget set.
 

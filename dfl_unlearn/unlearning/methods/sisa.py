@@ -51,6 +51,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
     unchanged,
 )
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe, train
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
@@ -94,6 +95,7 @@ class Sisa:
         """Epochs per stage: ``2 epochs / (R + 1)``, rounded, at least 1."""
         return max(1, round(2 * self.recipe.epochs / (self.slices + 1)))
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the ensemble without the forget set, as the outcome's personal state.
 
@@ -106,6 +108,7 @@ class Sisa:
         assert task.retain is not None
         return self._train_outdated_stages(task, rng, task.retain, task.retain_rows)
 
+    @on_task_device
     def train(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Train the ensemble on all samples of a task, including its forget set.
 
@@ -161,7 +164,7 @@ class Sisa:
             )
             if not finished:
                 break
-            states[s, i + 1] = work.params
+            states[s, i + 1] = work.params.cpu()
             done[s] = i + 1
         personal = {
             "sisa-states": states,
@@ -199,7 +202,7 @@ class Sisa:
             assert task.fresh is not None
             shape = (self.shards, self.slices + 1, task.model.size)
             states = torch.zeros(shape, dtype=task.params.dtype)
-            states[:, 0] = task.fresh(rng.child(f"sisa/{task.peer}")).to(task.params)
+            states[:, 0] = task.fresh(rng.child(f"sisa/{task.peer}")).to(states)
             return states, torch.zeros(self.shards, dtype=torch.int64)
         states = task.companions["sisa-states"].clone()
         done = task.companions["sisa-done"].clone()

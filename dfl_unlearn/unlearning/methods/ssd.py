@@ -34,6 +34,7 @@ from dfl_unlearn.unlearning.single_model.parameter_importance import (
     CUT,
     mean_squared_gradients,
 )
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
@@ -61,6 +62,7 @@ class Ssd:
         validate.number(alpha=self.alpha, above=0, error=wrong)
         validate.number(dampening=self.dampening, above=0, error=wrong)
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the dampened parameters."""
         same = unchanged(self, task)

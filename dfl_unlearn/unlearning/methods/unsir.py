@@ -38,6 +38,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.single_model.parameter_importance import CUT
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork, descend
 
 
@@ -89,6 +90,7 @@ class Unsir:
             validate.integer(batch_size=self.batch_size, at_least=1, error=wrong)
         validate.of_type(LocalOptimizer, impair=self.impair, repair=self.repair)
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after impairing and repairing."""
         same = unchanged(self, task)
@@ -141,7 +143,7 @@ class Unsir:
     ) -> tuple[Tensor, list[float]]:
         """Return noise inputs and the class's mean loss on them before every step."""
         drawn = torch.randn((self.noise_rows, *shape), generator=generator)
-        noise = drawn.to(work.flat.dtype).requires_grad_()
+        noise = drawn.to(work.flat).requires_grad_()
         label = _forget_class_labels(work.task, self.noise_rows)
         adam = torch.optim.Adam([noise], lr=self.noise_rate)
         losses: list[float] = []
@@ -160,4 +162,4 @@ class Unsir:
 def _forget_class_labels(task: LocalTask[TensorBatch], rows: int) -> Tensor:
     """Return ``rows`` copies of the forget class's label."""
     assert task.request.class_id is not None
-    return torch.full((rows,), task.request.class_id)
+    return torch.full((rows,), task.request.class_id, device=task.params.device)

@@ -8,6 +8,7 @@ from torch import Tensor
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.device import device_of
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
@@ -72,4 +73,5 @@ def local_task(
             for name, value in run.personal.get(peer, {}).items()
             if name != PINNED
         },
+        device=device_of(run.config),
     )

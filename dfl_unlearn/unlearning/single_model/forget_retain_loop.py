@@ -27,6 +27,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork, Objective
 
 LrSchedule = Literal["constant", "cosine"]
@@ -131,6 +132,7 @@ class StepOptimizers:
         return self.retain, self.retain_rate
 
 
+@on_task_device
 def run_with_shared_optimizer(
     method: TwoObjectiveMethod, task: LocalTask[TensorBatch], rng: RngTree
 ) -> LocalOutcome:

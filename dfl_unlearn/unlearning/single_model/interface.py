@@ -102,6 +102,8 @@ class LocalTask(Generic[Data]):
         allowed: Parts that the method may access; see ``only``.
         elsewhere: Whether the forget set belongs to another peer, so that the method
             runs although the local forget set is empty.
+        device: Where the package's methods compute. None is the device of ``params``
+            or of the model's module if either is a GPU.
     """
 
     model: FlatModel
@@ -121,6 +123,7 @@ class LocalTask(Generic[Data]):
     conditions: tuple[Assumption, ...] = ()
     allowed: frozenset[TaskPart] = PARTS
     elsewhere: bool = False
+    device: torch.device | None = None
 
     @property
     def forget_size(self) -> int:

@@ -38,9 +38,9 @@ def mean_squared_gradients(
     total = torch.zeros_like(theta)
     parts = torch.arange(len(data)).split(PART_ROWS)
     for rows in counted(parts, "parameter importance", "batches"):
-        x = as_float_inputs(data.inputs[rows], torch.float64)
-        y = data.labels[rows]
-        ones = torch.ones(len(rows), dtype=torch.float64)
+        x = as_float_inputs(data.inputs[rows].to(theta.device), torch.float64)
+        y = data.labels[rows].to(theta.device)
+        ones = theta.new_ones(len(rows))
         pairs = [(y.double() if y.is_floating_point() else y, ones)]
         if labels == "model":
             with torch.no_grad():
@@ -48,6 +48,6 @@ def mean_squared_gradients(
         for label, share in pairs:
             if work.spent():
                 return None
-            total += per_sample.squared_gradient_sum(x, label, share)
+            total += per_sample.squared_gradient_sum(x, label.to(x.device), share)
             work.sample_gradients += len(rows)
     return total / len(data)

@@ -57,7 +57,7 @@ class LocalWork:
         start = task.params if params is None else params.to(task.params)
         self.flat = start.detach().clone().requires_grad_()
         self._start = start.detach().clone()
-        self.mask = mask
+        self.mask = None if mask is None else mask.to(start.device)
         # Views of the same memory: a step on the flat vector moves them all.
         self.leaves = {
             name: view.detach().requires_grad_()

@@ -51,6 +51,8 @@ import math
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
+import torch
+
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.data.batch import TensorBatch
@@ -79,6 +81,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     methods,
     unchanged,
 )
+from dfl_unlearn.unlearning.single_model.task_device import moved_task, on_task_device
 from dfl_unlearn.unlearning.single_model.train_from_scratch import repeat_training
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
@@ -161,6 +164,7 @@ class R2d(R2dHyperparameters):
             )
         return self.steps
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after repeating the last steps.
 
@@ -183,6 +187,8 @@ class R2d(R2dHyperparameters):
         assert history is not None
         wanted = history.steps - self.rewind_steps(history.steps)
         work = LocalWork(task, rng)
+        # Only the steps run on a GPU; the bounds and the noise are computed on the CPU.
+        task = moved_task(task, torch.device("cpu"))
         if work.spent():
             return work.outcome(notes=(_budget_stop_note(0, wanted, history),))
         start = find_checkpoint(self, task, work, rng, wanted)
@@ -205,7 +211,7 @@ class R2d(R2dHyperparameters):
             if start.step == wanted
             else [_earlier_checkpoint_note(start.step, wanted, history)]
         )
-        certificate, params = None, work.params
+        certificate, params = None, work.params.cpu()
         if not done:
             notes.append(_budget_stop_note(work.steps, start.step, history))
         elif exact:

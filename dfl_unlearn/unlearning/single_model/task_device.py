@@ -1,0 +1,75 @@
+"""Execution of a single-model method on the device of its task."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import wraps
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.device import deterministic_device
+from dfl_unlearn.errors import ResourceError
+from dfl_unlearn.models.modules.initialization import computing_device
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, LocalTask
+
+Unlearn = TypeVar("Unlearn", bound=Callable[..., LocalOutcome])
+
+
+def on_task_device(unlearn: Unlearn) -> Unlearn:
+    """Make a method's ``unlearn(self, task, rng)`` compute on the task's device.
+
+    It gets a task whose parameters and samples are there. The outcome's parameters
+    return to where the task had them, and its personal state to the CPU.
+    """
+
+    @wraps(unlearn)
+    def moved(
+        method: object, task: LocalTask[TensorBatch], rng: RngTree, **options: object
+    ) -> LocalOutcome:
+        _, module = next(task.model.modules())
+        device = task.device or computing_device(module, task.params)
+        if device.type == "cpu" == task.params.device.type:
+            return unlearn(method, task, rng, **options)
+        _check_usable(device)
+        with deterministic_device(device):
+            outcome = unlearn(method, moved_task(task, device), rng, **options)
+        params = outcome.params.to(task.params.device)
+        return replace(outcome, params=params, personal=_on_cpu(outcome.personal))
+
+    return moved  # type: ignore[return-value]
+
+
+def moved_task(
+    task: LocalTask[TensorBatch], device: torch.device
+) -> LocalTask[TensorBatch]:
+    """Return the task with its parameters and samples on a device."""
+
+    def moved(batch: TensorBatch | None) -> TensorBatch | None:
+        if batch is None or task.model.reads_texts:  # only indices of texts
+            return batch
+        return TensorBatch(batch.inputs.to(device), batch.labels.to(device))
+
+    return replace(
+        task,
+        params=task.params.to(device),
+        forget=moved(task.forget),
+        retain=moved(task.retain),
+        device=device,
+    )
+
+
+def _check_usable(device: torch.device) -> None:
+    try:
+        torch.empty(0, device=device)
+    except (RuntimeError, AssertionError) as error:
+        raise ResourceError(
+            f"device: must be a GPU visible to torch, got '{device}'; unlearn on a "
+            "machine that has it"
+        ) from error
+
+
+def _on_cpu(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name: tensor.cpu() for name, tensor in tensors.items()}
