@@ -67,6 +67,7 @@ from dfl_unlearn.engine.training.checkpointer_interface import (
 )
 from dfl_unlearn.engine.training.curvature_statistics import with_curvature_statistics
 from dfl_unlearn.engine.training.divergence_warning import DivergenceMonitor
+from dfl_unlearn.engine.training.idle_cores_hint import IdleCoresHint
 from dfl_unlearn.engine.training.memory_estimate import peak_training_memory
 from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.engine.training.privacy_spending import (
@@ -182,6 +183,8 @@ def train(
             lag = _clock_lag(clock, rows, plan.joins)
             recorder = Recorder(setup, initial, start.recorded if start else None)
             backend.start(setup, first, recorder)
+            if type(backend) is Inline:
+                hooks.append(IdleCoresHint(setup))
 
             def measure(state: PeerState) -> tuple[NDArray[np.float64], float]:
                 with untimed():
