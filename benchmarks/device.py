@@ -1,9 +1,16 @@
-"""Comparison of a GPU with two CPU cores: time per round, memory and agreement.
+"""Comparison of a GPU with the CPU: agreement, time per round and memory.
 
-Runs the job of ``peers.py`` for 1,000 peers with an MLP and 100 with a CNN. Both sides
-call ``simulate`` without intermediate evaluation or checkpoints; the CPU side uses two
-Ray workers. The first round is not timed. The peers' losses are compared in the second
-round, since rounding differences grow over rounds in the CNN, and accuracy at the end.
+With ``--check``, small jobs cover training, every protocol and every metric. Each runs
+on both devices, and the exit code is 1 if any fails or differs by more than rounding.
+
+    python benchmarks/device.py --check
+    python benchmarks/device.py --check --device cuda:1
+
+Otherwise it runs the job of ``peers.py`` for 1,000 peers with an MLP and 100 with a
+CNN. Both sides call ``simulate`` without intermediate evaluation or checkpoints; the
+CPU side uses two Ray workers. The first round is not timed. The peers' losses are
+compared in the second round, since rounding differences grow over rounds in the CNN,
+and accuracy at the end.
 
     python benchmarks/device.py                      # exits if there is no GPU
     python benchmarks/device.py --chunks 128,1024 --kernels auto,vmap   # for tuning
@@ -24,6 +31,7 @@ os.environ.pop("OPENBLAS_CORETYPE", None)  # see benchmarks/engine.py
 
 import numpy as np
 import torch
+from others.device_check import check
 from others.job import Job
 from tables import write_table
 
@@ -116,9 +124,12 @@ def main() -> None:
     parser.add_argument(
         "--chunks", type=numbers, default=["auto"], help="peers per chunk"
     )
+    parser.add_argument("--check", action="store_true", help="check results only")
     args, rows = parser.parse_args(), []
     if args.rounds < 2:
         parser.error(f"--rounds: must be at least 2, got {args.rounds}")
+    if args.check:
+        raise SystemExit(check(args.device))
     if args.device != "cpu" and not torch.cuda.is_available():
         print("no GPU is available to torch: nothing to compare")
         return
