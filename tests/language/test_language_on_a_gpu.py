@@ -28,14 +28,15 @@ CLOSE = {"rtol": 1e-3, "atol": 1e-4}
 
 
 class Counting(StandIn):
-    """Notes where the network embeds tokens."""
+    """Notes where the network embeds a batch of texts."""
 
     def __init__(self):
         super().__init__()
         self.places = set()
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        if func is torch.ops.aten.embedding.default:
+        # ``simulate`` tests the model and estimates its memory on one text, on the CPU.
+        if func is torch.ops.aten.embedding.default and len(args[1]) > 1:
             self.places.add(args[0].device.type)
         return super().__torch_dispatch__(func, types, args, kwargs)
 
@@ -69,10 +70,10 @@ def test_methods_metrics_and_answers_follow_a_network_on_a_gpu(monkeypatch):
     def results(device):
         network = copy.deepcopy(whole().network(whole().start)).to(device)
         model = LoraModel(network, whole().encoder, TEXTS, rank=4)
-        params = forget(model, adapted()[1], [0], "npo", budget=ONE_STEP).params
+        params = forget(model, adapted()[1], [0, 1], "npo", budget=ONE_STEP).params
         numbers = [
             *mean_losses(model, params, TEXTS[:2]),
-            *relearned(model, params, TEXTS[:1], TEXTS[1:2], steps=(1,)),
+            *relearned(model, params, TEXTS[:2], TEXTS[2:4], steps=(1,)),
         ]
         return params, numbers, model.generate(params, TEXTS[:2], most_tokens=2)
 
@@ -88,15 +89,15 @@ def test_methods_metrics_and_answers_follow_a_network_on_a_gpu(monkeypatch):
 
 def test_peers_train_and_unlearn_adapters_on_a_gpu(monkeypatch):
     model, _ = adapted()
-    peers, config = peers_of(model, [range(2), range(2, 4)]), SimulationConfig(rounds=1)
+    peers, config = peers_of(model, [range(4), range(4, 6)]), SimulationConfig(rounds=1)
     protocol = AtPeer(method="npo", budget=ONE_STEP)
 
     def unlearned(config):
         run = simulate("complete", peers, model, config)
-        return unlearn(run, ForgetRequest.samples(0, [0]), protocol).state.params
+        return unlearn(run, ForgetRequest.samples(0, [0, 1]), protocol).state.params
 
     expected = unlearned(config)
     with Counting().as_gpu(monkeypatch) as gpu:
         found = unlearned(replace(config, device="cuda"))
     torch.testing.assert_close(found, expected, **CLOSE)
-    assert KIND in gpu.places
+    assert gpu.places == {KIND}

@@ -48,6 +48,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     unchanged,
 )
 from dfl_unlearn.unlearning.single_model.parameter_importance import CUT
+from dfl_unlearn.unlearning.single_model.task_device import moved_task, on_task_device
 from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 _MOST_FLOATS = 2**25  # limit on per-sample gradients in memory: 256 MB
@@ -97,11 +98,13 @@ class InfluenceUnlearning:
                 "'woodbury'; a Hessian is not a sum of outer products"
             )
 
+    @on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the influence step."""
         same = unchanged(self, task)
         if same is not None:
             return same
+        task = moved_task(task, torch.device("cpu"))  # ``Objective`` moves its chunks
         assert task.forget is not None
         assert task.retain is not None
         work = LocalWork(task, rng)
@@ -114,7 +117,7 @@ class InfluenceUnlearning:
         try:
             forgotten = _sum_gradients(_per_sample_gradients(work, task.forget))
             if dense:
-                each = torch.cat(list(_per_sample_gradients(work, task.retain)))
+                each = torch.cat(list(_per_sample_gradients(work, task.retain))).cpu()
                 retained = each.sum(dim=0)
             else:
                 retained = _sum_gradients(_per_sample_gradients(work, task.retain))
@@ -186,7 +189,8 @@ def _mean_objective(task: LocalTask[TensorBatch], data: TensorBatch) -> Objectiv
 def _per_sample_gradients(work: LocalWork, data: TensorBatch) -> Iterator[Tensor]:
     """Yield per-sample gradients of the data term in chunks, ``(B, P)``."""
     objective = _mean_objective(work.task, data)
-    for part, _ in iter_per_sample_gradients(objective, work.params.double(), "data"):
+    theta = objective.placed(work.params.double())
+    for part, _ in iter_per_sample_gradients(objective, theta, "data"):
         if work.spent():
             raise _BudgetSpentError
         work.sample_gradients += len(part)
@@ -198,4 +202,4 @@ def _sum_gradients(parts: Iterator[Tensor]) -> Tensor:
     total = torch.zeros(())
     for part in parts:
         total = total + part.sum(dim=0)
-    return total
+    return total.cpu()

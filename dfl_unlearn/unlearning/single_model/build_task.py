@@ -8,9 +8,9 @@ from torch import Tensor
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.device import device_of
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
 from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.local_history import peer_training_history
 from dfl_unlearn.unlearning.single_model.interface import Budget, LocalTask
@@ -27,6 +27,7 @@ def local_task(
     """Return one peer's task: its model, its samples and its training history.
 
     It never includes a neighbour's samples. With one peer it is the centralized task.
+    Its device is the run's during a request or in ``on_run_device``, else the CPU.
 
     Args:
         run: The trained run; without a record, the task's ``history`` is None.
@@ -73,5 +74,5 @@ def local_task(
             for name, value in run.personal.get(peer, {}).items()
             if name != PINNED
         },
-        device=device_of(run.config),
+        device=offloaded(torch.empty(0)).device,
     )

@@ -48,6 +48,6 @@ def mean_squared_gradients(
         for label, share in pairs:
             if work.spent():
                 return None
-            total += per_sample.squared_gradient_sum(x, label.to(x.device), share)
+            total += per_sample.squared_gradient_sum(x, label, share)
             work.sample_gradients += len(rows)
     return total / len(data)

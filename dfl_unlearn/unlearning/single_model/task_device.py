@@ -10,8 +10,8 @@ from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.device import deterministic_device
-from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.models.modules.initialization import computing_device
+from dfl_unlearn.models.offloading import offloading_to
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, LocalTask
 
@@ -33,8 +33,7 @@ def on_task_device(unlearn: Unlearn) -> Unlearn:
         device = task.device or computing_device(module, task.params)
         if device.type == "cpu" == task.params.device.type:
             return unlearn(method, task, rng, **options)
-        _check_usable(device)
-        with deterministic_device(device):
+        with deterministic_device(device), offloading_to(device):
             outcome = unlearn(method, moved_task(task, device), rng, **options)
         params = outcome.params.to(task.params.device)
         return replace(outcome, params=params, personal=_on_cpu(outcome.personal))
@@ -59,16 +58,6 @@ def moved_task(
         retain=moved(task.retain),
         device=device,
     )
-
-
-def _check_usable(device: torch.device) -> None:
-    try:
-        torch.empty(0, device=device)
-    except (RuntimeError, AssertionError) as error:
-        raise ResourceError(
-            f"device: must be a GPU visible to torch, got '{device}'; unlearn on a "
-            "machine that has it"
-        ) from error
 
 
 def _on_cpu(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

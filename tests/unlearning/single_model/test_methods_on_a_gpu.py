@@ -9,7 +9,7 @@ from stand_in_device import KIND, StandIn
 from torch import nn
 
 from dfl_unlearn import FlatModel, ForgetRequest, PeerData, SimulationConfig, simulate
-from dfl_unlearn.errors import ResourceError
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 from dfl_unlearn.unlearning.single_model.build_task import local_task
@@ -24,6 +24,7 @@ METHODS |= {
     "influence by cg": methods.build("influence-unlearning", solver="cg"),
     "manif-smc by class": methods.build("manif-smc", own_centroid="class", w_steps=1),
     "manif-smc, fixed": methods.build("manif-smc", variant="reference", margin="fixed"),
+    "r2d, proximal": methods.build("r2d", start="proximal", steps=1),
     "r2d with noise": methods.build("r2d", epsilon=1.0, smoothness=9, gradient_bound=9),
     "scrub with rewinding": methods.build("scrub", rewind=True),
     "unsir": methods.build("unsir", noise_steps=2),
@@ -59,7 +60,8 @@ def run():
 def unlearned(method, run, **changes):
     request = CLASS if "class" in getattr(method, "kinds", {"class"}) else SAMPLES
     request = replace(request, request_id="r0")
-    task = local_task(run, request, 0, budget=Budget(max_steps=3))
+    with on_run_device(run.config):
+        task = local_task(run, request, 0, budget=Budget(max_steps=3))
     return method.unlearn(replace(task, **changes), RngTree(0))
 
 
@@ -93,9 +95,7 @@ def test_a_method_follows_parameters_or_a_module_on_a_gpu(monkeypatch, run, move
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
-def test_a_method_refuses_a_missing_gpu(run):
+def test_a_method_uses_the_cpu_on_a_machine_without_the_runs_gpu(run):
     there = run.replaced(config=replace(run.config, device="cuda"))
-    with pytest.raises(
-        ResourceError, match="must be a GPU visible to torch, got 'cuda'"
-    ):
-        unlearned(METHODS["scrub"], there)
+    found, expected = (unlearned(METHODS["scrub"], each) for each in (there, run))
+    assert torch.equal(found.params, expected.params)

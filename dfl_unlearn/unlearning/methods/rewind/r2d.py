@@ -187,7 +187,7 @@ class R2d(R2dHyperparameters):
         assert history is not None
         wanted = history.steps - self.rewind_steps(history.steps)
         work = LocalWork(task, rng)
-        # Only the steps run on a GPU; the bounds and the noise are computed on the CPU.
+        # The steps stay on a GPU; the bounds and the noise are computed on the CPU.
         task = moved_task(task, torch.device("cpu"))
         if work.spent():
             return work.outcome(notes=(_budget_stop_note(0, wanted, history),))
