@@ -60,7 +60,7 @@ class FeatureCache:
             return found
         query = "SELECT value, crc FROM features WHERE row = ?"
         with self._disable_on_error(), closing(_open_database(self._path)) as base:
-            foreign = {row for (row,) in base.execute("SELECT row FROM foreign_rows")}
+            foreign = _foreign_rows(base)
             for row in rows:
                 if row in foreign and not self._reuse_foreign:
                     continue
@@ -81,6 +81,7 @@ class FeatureCache:
             closing(_open_database(self._path)) as base,
             base,
         ):
+            base.execute(_FOREIGN)
             base.executemany("REPLACE INTO features VALUES (?, ?, ?)", lines)
             base.executemany(
                 "REPLACE INTO foreign_rows VALUES (?)"
@@ -108,12 +109,20 @@ class FeatureCache:
             self._path = None
 
 
+def _foreign_rows(base: sqlite3.Connection) -> set[bytes]:
+    """Return the marked samples; an older file, which may be read-only, has none."""
+    if ("foreign_rows",) not in base.execute(
+        "SELECT name FROM sqlite_master"
+    ).fetchall():
+        return set()
+    return {row for (row,) in base.execute("SELECT row FROM foreign_rows")}
+
+
 def _open_database(path: Path) -> sqlite3.Connection:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # features leak samples
     base = sqlite3.connect(path, timeout=60)
     try:
         base.execute(_TABLE)
-        base.execute(_FOREIGN)
     except sqlite3.Error:
         base.close()
         raise
