@@ -1,6 +1,6 @@
 """The cases of ``device.py --check``: small jobs on the CPU and on another device."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -38,14 +38,17 @@ TOLERANCES = {"float32": 1e-4, "float64": 1e-6}  # of the largest value, or abso
 
 PLAIN = SimulationConfig(rounds=3, evaluate_every=0, dtype="float64")
 SINGLE = replace(PLAIN, dtype="float32", local=LocalSteps(steps=2, batch_size=8))
-PRIVATE = DpGossip(clip_norm=1.0, noise_multiplier=2.0, rate=1.0)
+PRIVATE = DpGossip(clip_norm=6.0, noise_multiplier=1.0, rate=1.0)
 TRAININGS = {
     "mlp": ("mlp", SINGLE),
     "cnn": ("cnn", SINGLE),
     "batch normalization": ("normalized", SINGLE),
     "lstm": ("lstm", SINGLE),
     "adam": ("mlp", replace(PLAIN, local=LocalSteps(optimizer="adam"))),
-    "private": ("cnn", replace(PLAIN, trainer=replace(PRIVATE, rate=0.5))),
+    "private": (
+        "cnn",
+        replace(PLAIN, trainer=replace(PRIVATE, clip_norm=0.5, rate=0.5)),
+    ),
 }
 SHORT = {
     "rr-du": {"hops": 8},
@@ -99,7 +102,7 @@ def training(model: str, config: SimulationConfig, device: str) -> Values:
     run, again = (train(model, config, device) for _ in range(2))
     if run.digest != again.digest:
         raise RuntimeError("two equal runs have different digests")
-    return {"params": run.state.params, "loss": run.history.loss}
+    return {"params": run.state.params.numpy(), "loss": run.history.loss}
 
 
 def dropout(device: str) -> Values:
@@ -131,13 +134,13 @@ def cases() -> Iterator[tuple[str, str, Case]]:
         return unlearn(run, request, protocol, **options)
 
     def unlearning(name: str, model: str, device: str) -> Values:
-        return {"params": outcome(name, model, device).state.params}
+        return {"params": outcome(name, model, device).state.params.numpy()}
 
-    def evaluation(device: str) -> Values:
+    def evaluation(optional: Iterable[str], device: str) -> Values:
         done = outcome("fine-tune", "cnn", device, reference=True)
         return {
             "{metric} of {set}, {world}, peer {peer}".format_map(row): row["value"]
-            for row in evaluate(done, optional=list(metrics)).rows
+            for row in evaluate(done, optional=optional).rows
             if "time" not in row["metric"] and "seconds" not in row["metric"]
         }
 
@@ -147,7 +150,8 @@ def cases() -> Iterator[tuple[str, str, Case]]:
     for name in unlearners:
         for model in ("logistic",) if name in CONVEX_ONLY else ("logistic", "cnn"):
             yield f"{name}, {model}", "float64", partial(unlearning, name, model)
-    yield "evaluation", "float64", evaluation
+    yield "evaluation, default metrics", "float64", partial(evaluation, ())
+    yield "evaluation, all metrics", "float64", partial(evaluation, list(metrics))
 
 
 def distance(expected: Values, found: Values) -> tuple[float, str]:
@@ -156,7 +160,7 @@ def distance(expected: Values, found: Values) -> tuple[float, str]:
         return np.inf, min(missing)
     distances = []
     for name in expected:
-        a, b = (np.array(torch.as_tensor(x[name]).tolist()) for x in (expected, found))
+        a, b = (np.atleast_1d(np.asarray(x[name], float)) for x in (expected, found))
         differs = (a != b) & ~(np.isnan(a) & np.isnan(b))
         scale = np.abs(a[np.isfinite(a)]).max(initial=1.0)
         apart = np.abs(a[differs] - b[differs]).max(initial=0.0) / scale

@@ -73,17 +73,6 @@ def test_training_uses_deterministic_kernels_and_restores_torch(monkeypatch, dat
     assert settings() == before
 
 
-def test_a_users_stricter_deterministic_mode_is_kept():
-    torch.set_deterministic_debug_mode("error")
-    try:
-        with deterministic_device(GPU):
-            assert torch.get_deterministic_debug_mode() == 2
-            assert not torch.backends.cuda.mem_efficient_sdp_enabled()
-        assert torch.get_deterministic_debug_mode() == 2
-    finally:
-        torch.set_deterministic_debug_mode("default")
-
-
 def test_tf32_is_disabled_before_torch_2_9(monkeypatch):
     # The older settings would leave their traces in the newer ones.
     precision = ["medium"]

@@ -31,7 +31,19 @@ def command(monkeypatch, capsys):
     return run
 
 
-def test_training_every_protocol_and_evaluation_agree_with_the_cpu(command):
+@pytest.mark.parametrize(
+    "skipped",
+    [
+        ("evaluation, all metrics", "fast-retrain, cnn"),
+        pytest.param((), marks=pytest.mark.slow),
+    ],
+    ids=["quick cases", "all cases"],
+)
+def test_training_every_protocol_and_evaluation_agree(command, monkeypatch, skipped):
+    from others import device_check
+
+    chosen = [case for case in device_check.cases() if case[0] not in skipped]
+    monkeypatch.setattr(device_check, "cases", lambda: chosen)
     gpu = StandIn(current=False)
     code, verdicts = command(gpu)
     assert code == 0, {name: x for name, x in verdicts.items() if x[0].isupper()}
