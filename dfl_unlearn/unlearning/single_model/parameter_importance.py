@@ -38,9 +38,9 @@ def mean_squared_gradients(
     total = torch.zeros_like(theta)
     parts = torch.arange(len(data)).split(PART_ROWS)
     for rows in counted(parts, "parameter importance", "batches"):
-        x = as_float_inputs(data.inputs[rows], torch.float64)
-        y = data.labels[rows]
-        ones = torch.ones(len(rows), dtype=torch.float64)
+        x = as_float_inputs(data.inputs[rows].to(theta.device), torch.float64)
+        y = data.labels[rows].to(theta.device)
+        ones = theta.new_ones(len(rows))
         pairs = [(y.double() if y.is_floating_point() else y, ones)]
         if labels == "model":
             with torch.no_grad():
