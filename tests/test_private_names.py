@@ -25,22 +25,9 @@ def test_a_ray_without_a_patched_function_is_not_started(lost, monkeypatch):
         pass
 
 
-@pytest.mark.parametrize(
-    ("loader", "method", "subclass"),
-    [
-        (
-            "MNIST",
-            "_check_legacy_exist",
-            lambda: mnist_cifar._idx_dataset_class("MNIST"),
-        ),
-        ("CIFAR10", "_load_meta", lambda: mnist_cifar._verified_dataset_class(CIFAR)),
-    ],
-)
-def test_a_torchvision_that_would_unpickle_unverified_files_is_refused(
-    loader, method, subclass, monkeypatch
-):
+def test_a_torchvision_that_would_unpickle_unverified_files_is_refused(monkeypatch):
     datasets = pytest.importorskip("torchvision.datasets")
-    assert method in vars(subclass())
-    monkeypatch.delattr(getattr(datasets, loader), method)
-    with pytest.raises(DependencyError, match=f"must have {loader}.{method}"):
-        subclass()
+    assert "_load_meta" in vars(mnist_cifar._verified_dataset_class(CIFAR))
+    monkeypatch.delattr(datasets.CIFAR10, "_load_meta")
+    with pytest.raises(DependencyError, match=r"must have CIFAR10\._load_meta"):
+        mnist_cifar._verified_dataset_class(CIFAR)

@@ -1,10 +1,14 @@
 """Image datasets from files: where they are looked for, what is said if absent."""
 
 import builtins
+import gzip
 import hashlib
 import io
 import pickle
+import shutil
 import struct
+import sys
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -94,11 +98,63 @@ def test_root_comes_before_the_variable_and_that_before_the_cache(nowhere, monke
     assert pixel() == 3
 
 
-def test_a_damaged_file_is_named(nowhere):
-    raw = write_tiny(nowhere)
-    (raw / "train-images-idx3-ubyte").write_bytes(b"\x00\x00")
-    with pytest.raises(InputFileError, match=r"MNIST/raw must hold the original"):
+@pytest.mark.parametrize(
+    ("file", "damage", "problem"),
+    [
+        ("train-images-idx3", lambda b: b[:2], "ends within its header of 16 bytes"),
+        ("t10k-labels-idx1", lambda b: b"", "ends within its header of 8 bytes"),
+        ("t10k-images-idx3", gzip.compress, "starts with 1f8b0800 instead of 00000803"),
+        ("train-images-idx3", lambda b: b[:-1], r"has 2351 values for the shape \(3, "),
+        ("train-labels-idx1", lambda b: b + b"0", r"has 4 values for the shape \(3,\)"),
+        ("train-labels-idx1", lambda b: b[:4] + bytes(4), "has 0 values"),
+        ("train-labels-idx1", lambda b: b[:7] + b"\x02" + b[8:10], "has 2;"),
+    ],
+)
+def test_a_damaged_file_is_named(nowhere, file, damage, problem):
+    path = write_tiny(nowhere) / f"{file}-ubyte"
+    path.write_bytes(damage(path.read_bytes()))
+    message = f"MNIST/raw must hold the original.*{path.name} {problem}"
+    with pytest.raises(InputFileError, match=message):
         datasets.build("mnist", root=nowhere)
+
+
+@pytest.mark.long
+def test_idx_files_are_read_as_by_torchvision_but_without_it(nowhere, monkeypatch):
+    from torchvision.datasets import MNIST
+
+    path = write_tiny(nowhere) / "train-images-idx3-ubyte"
+    pixels = np.random.default_rng(0).bytes(3 * 14 * 56)
+    path.write_bytes(struct.pack(">IIII", 2051, 3, 14, 56) + pixels)
+    path = path.with_name("t10k-images-idx3-ubyte")
+    path.write_bytes(struct.pack(">IIII", 2051, 2, 14, 56) + pixels[784:])
+    expected = [MNIST(nowhere, train=train) for train in (True, False)]
+    monkeypatch.setitem(sys.modules, "torchvision", None)
+    data = datasets.build("mnist", root=nowhere)
+    for part, read in zip((data.train, data.test), expected, strict=True):
+        torch.testing.assert_close(part.inputs, read.data, rtol=0, atol=0)
+        torch.testing.assert_close(part.labels, read.targets, rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_mnist_is_downloaded_from_the_next_mirror_if_one_fails(nowhere, monkeypatch):
+    from torchvision.datasets import MNIST, utils
+
+    source, down = write_tiny(nowhere / "mirror"), {"first/", "second/"}
+
+    def fetch(url, folder, filename, md5):
+        assert (filename, md5) in MNIST.resources
+        if url.removesuffix(filename) in down:
+            raise OSError("no route")
+        Path(folder).mkdir(parents=True, exist_ok=True)
+        shutil.copy(source / filename.removesuffix(".gz"), folder)
+
+    monkeypatch.setattr(MNIST, "mirrors", sorted(down))
+    monkeypatch.setattr(utils, "download_and_extract_archive", fetch)
+    with pytest.raises(InputFileError, match=r"must download completely.*no route"):
+        datasets.build("mnist", root=nowhere / "mine", download=True)
+    down.remove("second/")
+    datasets.build("mnist", root=nowhere / "mine", download=True)
+    assert len(datasets.build("mnist", root=nowhere / "mine").train) == 3
 
 
 def test_old_pickled_copies_are_not_opened(nowhere):
@@ -120,7 +176,7 @@ def test_old_pickled_copies_are_not_opened(nowhere):
 def test_a_torchvision_that_does_not_match_torch_is_explained(
     nowhere, monkeypatch, cause
 ):
-    write_tiny(nowhere)
+    write_batches(nowhere, monkeypatch)
     real = builtins.__import__
 
     def broken(name, *args, **kwargs):
@@ -132,7 +188,7 @@ def test_a_torchvision_that_does_not_match_torch_is_explained(
     with pytest.raises(
         TorchvisionBuildError, match=f"{cause}.*matching pair"
     ) as caught:
-        datasets.build("mnist", root=nowhere)
+        datasets.build("cifar10", root=nowhere)
     assert caught.value.exit_code == 2
 
 

@@ -1,6 +1,12 @@
-"""MNIST, Fashion-MNIST, CIFAR-10, CIFAR-100 and SVHN, read with torchvision."""
+"""MNIST, Fashion-MNIST, CIFAR-10, CIFAR-100 and SVHN.
+
+Importing torchvision takes seconds, so it is used only for downloads and for the
+original files of the colour images.
+"""
 
 import hashlib
+import math
+import struct
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
@@ -8,7 +14,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
+from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.missing_dependency_errors import import_library
@@ -221,16 +229,55 @@ def _load_idx_files(
             f"has them all; set DFL_UNLEARN_DATA to the folder above {name}/{raw} or "
             f"{raw}, pass root, or allow the download with download=True"
         )
-    base = found or _download_folder(name, root)
-    read = _idx_dataset_class(loader)
-    with (
-        _explained(f"{name}: {_shown(base / raw)} must hold the original uncompressed")
-        if found
-        else _explained_download(name, base)
-    ):
-        parts = [read(str(base), train=t, download=not found) for t in (True, False)]
-        train, test = (TensorBatch(p.data, p.targets.to(torch.int64)) for p in parts)
+    folder = (found or _download_folder(name, root)) / raw
+    if found is None:
+        _download_idx_files(name, loader, folder)
+    parts = []
+    with _explained(f"{name}: {_shown(folder)} must hold the original uncompressed"):
+        for images, labels in (_FILES[:2], _FILES[2:]):
+            x, y = _read_idx(folder / images, 3), _read_idx(folder / labels, 1)
+            if len(x) != len(y):
+                raise ValueError(f"{images} has {len(x)} rows, {labels} has {len(y)}")
+            parts.append(TensorBatch(x, y.to(torch.int64)))
+    train, test = parts
     return Dataset(train=train, test=test, num_classes=10, name=name, source=credit)
+
+
+def _read_idx(path: Path, ndim: int) -> Tensor:
+    """Read an IDX file of unsigned bytes; raise ``ValueError`` if it is damaged."""
+    magic, start = bytes([0, 0, 8, ndim]), 4 + 4 * ndim
+    content = np.fromfile(path, dtype=np.uint8)
+    header = content[:start].tobytes()
+    if len(header) < start:
+        raise ValueError(f"{path.name} ends within its header of {start} bytes")
+    if header[:4] != magic:
+        raise ValueError(
+            f"{path.name} starts with {header[:4].hex()} instead of {magic.hex()}"
+        )
+    shape = struct.unpack(f">{ndim}I", header[4:])
+    if not 0 < math.prod(shape) == len(content) - start:
+        raise ValueError(
+            f"{path.name} has {len(content) - start} values for the shape {shape}"
+        )
+    return torch.from_numpy(content[start:].reshape(shape))
+
+
+def _download_idx_files(name: str, loader: str, folder: Path) -> None:
+    """Fetch each file from the first mirror that has it; torchvision checks digests."""
+    published = getattr(_import_torchvision_datasets(), loader)
+    from torchvision.datasets.utils import download_and_extract_archive
+
+    with _explained_download(name, folder):
+        for file, digest in published.resources:
+            for mirror in published.mirrors:
+                try:
+                    download_and_extract_archive(
+                        mirror + file, str(folder), filename=file, md5=digest
+                    )
+                    break
+                except (OSError, RuntimeError):
+                    if mirror == published.mirrors[-1]:
+                        raise
 
 
 def _load_colour_images(
@@ -358,14 +405,14 @@ def _explained_download(name: str, target: Path) -> AbstractContextManager[None]
 def _explained(
     needed: str, remedy: str = "replace them with fresh copies"
 ) -> Iterator[None]:
-    """Turn the errors of torchvision's readers into ``<needed> files, got ...``."""
+    """Turn the errors of a reader into ``<needed> files, got ...``."""
     try:
         yield
     except (
         OSError,
         RuntimeError,
         TypeError,
-        LookupError,  # unknown dtype code in the file header
+        LookupError,
         ValueError,
         AssertionError,
     ) as error:
@@ -403,22 +450,6 @@ def _require_private_name(original: type, name: str) -> None:
             "skip unverified pickle files, got a version without it; pip install "
             "'torchvision<0.30'"
         )
-
-
-def _idx_dataset_class(loader: str) -> Any:
-    """Return torchvision's class, with loading of legacy pickles disabled."""
-    original: Any = getattr(_import_torchvision_datasets(), loader)
-    _require_private_name(original, "_check_legacy_exist")
-
-    class Raw(original):  # type: ignore[misc]
-        def _check_legacy_exist(self) -> bool:
-            return False
-
-        @property
-        def raw_folder(self) -> str:
-            return str(Path(self.root, loader, "raw"))
-
-    return Raw
 
 
 def _verified_dataset_class(images: _ColourImages) -> Any:
