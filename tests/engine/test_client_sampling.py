@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 from networks import blobs
+from torch import nn
 
 from dfl_unlearn import (
     ClientSampling,
@@ -18,6 +19,11 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
+from dfl_unlearn.engine.kernels import batched_linear_mlp
+from dfl_unlearn.engine.kernels.autograd import ModuleGradient
+from dfl_unlearn.engine.kernels.compiler import is_library_available
+from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.peer_chunk_executor import ChunkExecutor
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 
 SIZES, GOES = np.array([5, 20, 12, 9, 7]), ForgetRequest.whole_peer(2)
@@ -58,6 +64,66 @@ def test_the_server_averages_the_models_of_the_sampled_clients(run):
         assert np.isnan(run.history.loss[t]).tolist() == (~sampled).tolist()
         theta = sum(models) / 2
     assert float((run.state.params - theta).abs().max()) < 1e-12
+
+
+def discarding(work, idle):
+    """Compute the idle peers and undo their steps, as version 0.2.0 did."""
+    return replace(work, idle=np.flatnonzero(idle))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "local",
+    [
+        LocalSteps(epochs=1, batch_size=3, momentum=0.5, weight_decay=0.1),
+        LocalSteps(steps=2, batch_size=7, optimizer="adam"),
+    ],
+)
+@pytest.mark.parametrize("kernel", ["stacked", "compiled", "loop", "vmap"])
+def test_skipping_the_other_peers_changes_no_bit(kernel, local, monkeypatch):
+    if kernel == "compiled" and not is_library_available("float32"):
+        pytest.skip("needs a C compiler")
+    dropout = [] if kernel == "stacked" else [nn.Dropout(0.3)]
+    module = nn.Sequential(nn.Linear(6, 5), nn.ReLU(), *dropout, nn.Linear(5, 3))
+    config = replace(CONFIG, kernel=kernel, local=local, dtype="float32", block_peers=3)
+    config = replace(config, peer_weighting="updates")
+    inputs = "ring", blobs(SIZES.tolist()), module, config
+    skipped = simulate(*inputs)
+    monkeypatch.setattr(ChunkExecutor, "without", discarding)
+    computed = simulate(*inputs)
+    assert skipped.state.params.equal(computed.state.params)
+    for name, slot in computed.state.slots.items():
+        assert skipped.state.slots[name].equal(slot)
+    sampled = np.array([skipped.setup.participants(t) for t in range(config.rounds)])
+    losses = np.where(sampled, computed.history.loss, np.nan)
+    np.testing.assert_array_equal(skipped.history.loss, losses)
+    norms = computed.record.gradient_norms * sampled
+    np.testing.assert_array_equal(skipped.record.gradient_norms, norms)
+
+
+@pytest.mark.parametrize("kernel", ["stacked", "loop"])
+def test_only_sampled_peers_compute_gradients(kernel, monkeypatch):
+    counts, squares = [], batched_linear_mlp._squared_norms
+    gradient = ModuleGradient.__call__
+    monkeypatch.setattr(
+        batched_linear_mlp,
+        "_squared_norms",
+        lambda rows: counts.append(len(rows)) or squares(rows),
+    )
+    monkeypatch.setattr(
+        ModuleGradient, "__call__", lambda *given: counts.append(1) or gradient(*given)
+    )
+    trained(kernel=kernel, block_peers=4)
+    assert sum(counts) == CONFIG.rounds * 2 * CONFIG.local.steps
+
+
+def test_a_chunk_without_a_sampled_peer_is_not_started(monkeypatch):
+    started, steps = [], LocalWork.round
+    monkeypatch.setattr(
+        LocalWork, "round", lambda *given: started.append(1) or steps(*given)
+    )
+    trained(kernel="vmap", block_peers=1)
+    assert len(started) == CONFIG.rounds * 2
 
 
 def test_sampling_everyone_is_d_sgd_to_the_bit():

@@ -35,11 +35,15 @@ class Batch:
         weights: Sample weights, shape ``(k, B)`` float64: one over the number of
             counted samples, or 0 for padding and forgotten samples.
         augmentation: The samples' crops and flips; None if they are used as stored.
+        idle: Mask ``(k,)`` of peers that sit out the round, or None. Their samples only
+            keep the others' shapes, and so their bits. A kernel with ``skips_idle``
+            leaves their rows unchanged; their losses and norms have no meaning.
     """
 
     index: NDArray[np.int64]
     weights: NDArray[np.float64]
     augmentation: Augmentation | None = None
+    idle: NDArray[np.bool_] | None = None
 
 
 @dataclass(frozen=True)

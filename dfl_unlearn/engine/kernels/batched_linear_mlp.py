@@ -27,6 +27,8 @@ _FEW_OUTPUTS = 12
 class StackedKernel(StoreKernel):
     """Local steps of models that are linear layers with ReLU, sigmoid or tanh."""
 
+    skips_idle = True
+
     def __init__(
         self,
         stack: LinearStack,
@@ -59,6 +61,10 @@ class StackedKernel(StoreKernel):
         velocity: Tensor | None,
     ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Take one step of k peers in place; see ``Kernel.step``."""
+        if batch.idle is not None:
+            return self._step_of_some(
+                ~batch.idle, params, batch, rates, scale, velocity
+            )
         theta = params.numpy()
         k, slots = batch.index.shape
         rows = batch.index.reshape(-1)
@@ -114,6 +120,29 @@ class StackedKernel(StoreKernel):
             return loss, np.sqrt(squares)
         # The deltas include the learning rate, which is 0 for an idle peer.
         return loss, np.sqrt(squares) / np.where(rates > 0, rates, 1.0)
+
+    def _step_of_some(
+        self,
+        some: NDArray[np.bool_],
+        params: Tensor,
+        batch: Batch,
+        rates: NDArray[np.float64],
+        scale: NDArray[np.float64],
+        velocity: Tensor | None,
+    ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """Take one step of the marked peers, on copies of their rows."""
+        loss, norms = np.zeros((2, len(some)))
+        if some.any():
+            slots = [x.numpy() for x in (params, velocity) if x is not None]
+            rows = [torch.from_numpy(slot[some]) for slot in slots]
+            own = Batch(batch.index[some], batch.weights[some])
+            moved = None if velocity is None else rows[1]
+            loss[some], norms[some] = self.step(
+                rows[0], own, rates[some], scale[some], moved
+            )
+            for slot, stepped in zip(slots, rows, strict=True):
+                slot[some] = stepped.numpy()
+        return loss, norms
 
     def _forward(
         self, theta: Floats, layer: LinearLayer, depth: int, x: Floats

@@ -72,7 +72,7 @@ class _Slot(ctypes.Structure):
 class _Peers(ctypes.Structure):
     _fields_ = [
         ("slots", _Slot * 4),
-        *((name, _Place) for name in ("rates", "scale", "losses", "norms")),
+        *((name, _Place) for name in ("rates", "scale", "idle", "losses", "norms")),
     ]
 
 
@@ -95,6 +95,8 @@ class AdamOptions(NamedTuple):
 
 class CompiledKernel(StoreKernel):
     """Local steps of a model that is expressed as a ``LayerProgram``."""
+
+    skips_idle = True
 
     def __init__(
         self,
@@ -192,11 +194,13 @@ class CompiledKernel(StoreKernel):
     ) -> tuple[Figures, Figures]:
         assert all(slot.dtype == self._dtype for slot in slots)
         whole = [slot if slot.stride(1) == 1 else slot.contiguous() for slot in slots]
-        figures = np.zeros((5, len(slots[0])))  # last row: losses of later batches
+        taken = list(batches)
+        figures = np.zeros((6, len(slots[0])))  # last row: losses of later batches
         figures[0], figures[1] = rates, scale
+        if taken[0].idle is not None:
+            figures[2] = taken[0].idle
         *places, later = (row.ctypes.data for row in figures)
         peers = _Peers(tuple((s.data_ptr(), s.stride(0)) for s in whole), *places)
-        taken = list(batches)
         one = taken[0].index.size * self._masked * self._dtype.itemsize
         count = max(1, _MASK_BYTES // max(one, 1))
         for first in range(0, len(taken), count):
@@ -205,14 +209,14 @@ class CompiledKernel(StoreKernel):
         for slot, moved in zip(slots, whole, strict=True):
             if moved is not slot:
                 slot.copy_(moved)
-        return figures[2], figures[3]
+        return figures[3], figures[4]
 
     def _run_threads(
         self, rule: _Rule, peers: _Peers, batches: Sequence[Batch]
     ) -> None:
         index = np.concatenate([b.index for b in batches], axis=None, dtype=np.int64)
         weights = np.concatenate([b.weights for b in batches], axis=None, dtype=float)
-        masks = [self._dropout_masks(*b.index.shape) for b in batches if self._masked]
+        masks = [self._dropout_masks(b) for b in batches if self._masked]
         rows, shares, at = index.ctypes.data, weights.ctypes.data, 0
         taken = (_Batch * len(batches))()
         for s, batch in enumerate(batches):
@@ -232,8 +236,9 @@ class CompiledKernel(StoreKernel):
             for other in others:
                 other.result()
 
-    def _dropout_masks(self, peers: int, slots: int) -> Tensor:
+    def _dropout_masks(self, batch: Batch) -> Tensor:
         """Return the dropout masks that torch's layers would draw in one step."""
+        peers, slots = batch.index.shape
         masks = torch.ones((peers, slots, self._masked), dtype=self._dtype)
         parts = masks.split([op.size for op in self._dropouts], dim=2)
         for op, part in zip(self._dropouts, parts, strict=True):
@@ -242,8 +247,9 @@ class CompiledKernel(StoreKernel):
             channels, kept = op.shape[0], 1 - op.constants[0]
             pixels = 1 if op.groups else op.size // channels
             drawn = masks.new_empty((peers, slots, channels, pixels))
-            for own, generator in zip(drawn, generators, strict=False):
-                own.bernoulli_(kept, generator=generator)
+            for i, (own, generator) in enumerate(zip(drawn, generators, strict=False)):
+                if batch.idle is None or not batch.idle[i]:
+                    own.bernoulli_(kept, generator=generator)
             part.unflatten(2, (-1, channels)).copy_(drawn.div_(kept).mT)
         return masks
 

@@ -42,6 +42,9 @@ class Kernel(Protocol):
     Kernels inherit from this class; the default ``steps`` calls ``step`` repeatedly.
     """
 
+    skips_idle: bool = False
+    """Whether the peers in ``Batch.idle`` are neither computed nor changed."""
+
     def step(
         self,
         params: Tensor,
@@ -115,6 +118,7 @@ class AugmentingKernel(Kernel):
     def __init__(self, kernel: StoreKernel, *, inputs: Tensor, labels: Tensor) -> None:
         """Wrap a kernel; ``inputs`` and ``labels`` are the store's."""
         self._kernel, self._inputs, self._labels = kernel, inputs, labels
+        self.skips_idle = kernel.skips_idle
 
     def step(
         self,
@@ -129,7 +133,8 @@ class AugmentingKernel(Kernel):
         rows = to_device(batch.index.reshape(-1), self._inputs.device)
         images = batch.augmentation(self._inputs[rows])
         self._kernel.use_store(images, self._labels[rows])
-        own = Batch(np.arange(len(rows)).reshape(batch.index.shape), batch.weights)
+        index = np.arange(len(rows)).reshape(batch.index.shape)
+        own = Batch(index, batch.weights, idle=batch.idle)
         return self._kernel.step(params, own, rates, scale, velocity)
 
 

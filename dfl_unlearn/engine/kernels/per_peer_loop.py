@@ -41,6 +41,8 @@ class PeerGradient(Protocol):
 class LoopedKernel(StoreKernel):
     """Local steps peer by peer."""
 
+    skips_idle = True
+
     def __init__(
         self,
         gradient: PeerGradient,
@@ -80,19 +82,22 @@ class LoopedKernel(StoreKernel):
         velocity: Tensor | None,
     ) -> tuple[Figures, Figures]:
         """Run all steps of each peer before the next peer; see ``Kernel.steps``."""
-        device = params.device
+        device, batches = params.device, list(batches)
+        idle = batches[0].idle
         held = []  # per batch: each peer's indices, labels and weights
         for batch in batches:
             index = to_device(batch.index, device)
             weights = to_device(batch.weights, device).to(self._dtype)
             found = index, self._labels[index], weights
             held.append([part.unbind() for part in found])
-        losses = torch.empty(len(params), dtype=torch.float64, device=device)
+        losses = torch.zeros(len(params), dtype=torch.float64, device=device)
         norms = torch.zeros_like(losses)
         descent = SgdCoefficients.of(self._rule, rates, scale, params)
         gradient = torch.empty_like(params[0])
         trained = slice(len(gradient) - self._rule.statistics)
         for i, row in enumerate(params):
+            if idle is not None and idle[i]:
+                continue
             own, norm = descent.for_peer(i), norms[i]
             moved = (
                 row[trained],

@@ -96,20 +96,23 @@ class PeerClocks:
             np.maximum.at(self.now, targets, came)
 
     def round(
-        self, form: str, seconds: Floats, links: CommunicationStep, ways: Floats
+        self, form: str, seconds: Floats, links: CommunicationStep | Index, ways: Floats
     ) -> None:
         """Advance the clocks by one gossip round; see the module's equations.
 
         ``seconds`` holds the compute times, ``(N,)``, and ``ways`` the transit times,
-        ``(M,)``.
+        ``(M,)``. With a server, ``links`` lists its M clients.
         """
-        if form == "gradient_tracking":
-            self.send(links, ways)
-            self.now += seconds
-            return
         before = self.now.copy()
-        self.now += seconds
-        self.send(links, ways, before if form == "cta" else None)
+        if form != "gradient_tracking":
+            self.now += seconds
+        leave = before if form == "cta" else self.now
+        if isinstance(links, CommunicationStep):
+            self.send(links, ways, leave)
+        else:  # every client waits for all uploads and the reply
+            np.maximum.at(self.now, links, (leave[links] + ways).max() + ways)
+        if form == "gradient_tracking":
+            self.now += seconds
 
 
 class TrainingClock:
@@ -129,7 +132,7 @@ class TrainingClock:
             sample_gradients_per_round(data, config) / self._pace.samples_per_s
         )
         self._nbytes = HEADER_BYTES + message_bytes(config, setup.model.size)
-        self._linked: tuple[Topology, CommunicationStep, Floats] | None = None
+        self._linked: tuple[Topology, CommunicationStep | Index, Floats] | None = None
         self._reset()
 
     def _reset(self) -> None:
@@ -182,18 +185,18 @@ class TrainingClock:
         seconds = np.where(works, self._seconds * now.draws.slowness, 0.0)
         self._clocks.round(self._form, seconds, links, ways)
 
-    def _messages_and_transit_times(self, t: int) -> tuple[CommunicationStep, Floats]:
+    def _messages_and_transit_times(
+        self, t: int
+    ) -> tuple[CommunicationStep | Index, Floats]:
         topology = self._schedule.at(t)
         if self._linked is None or self._linked[0] is not topology:
-            links = gossip_messages(topology)
-            ways = self._pace.transit_times(links, self._nbytes)
-            if topology.server:  # every peer waits for all uploads and the reply
-                peers, n = topology.members, topology.n
-                links = CommunicationStep(
-                    peers.repeat(len(peers)), np.tile(peers, len(peers)), n
-                )
-                way = self._pace.server_transit_times(np.arange(n), self._nbytes)
-                ways = way[links.sources] + way[links.targets]
+            links: CommunicationStep | Index
+            if topology.server:
+                links = topology.members
+                ways = self._pace.server_transit_times(links, self._nbytes)
+            else:
+                links = gossip_messages(topology)
+                ways = self._pace.transit_times(links, self._nbytes)
             self._linked = (topology, links, ways)
         return self._linked[1:]
 

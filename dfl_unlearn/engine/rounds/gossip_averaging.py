@@ -2,6 +2,8 @@
 
 import warnings
 from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import pairwise
 
 import numpy as np
 import scipy.sparse as sp
@@ -14,6 +16,7 @@ from dfl_unlearn.models.flat import FlatModel
 
 _LONGEST = 32  # maximum neighbours per row; beyond that the product is dense
 _COLUMNS = 8192  # mixed at a time, so that a row's sum stays in the first-level cache
+_LEAST_SHARED = 8  # entries per row; a copy of a shorter sum saves little
 
 
 def as_csr(weights: sp.csr_array, dtype: torch.dtype) -> Tensor:
@@ -110,18 +113,68 @@ class DeviceWeights:
         return out
 
 
-def mix(
-    params: Tensor, weights: Tensor | DeviceWeights, *, out: Tensor | None = None
-) -> Tensor:
+@dataclass(frozen=True, eq=False)
+class EqualRows:
+    """A mixing matrix whose rows repeat, as with a server: each sum is formed once.
+
+    The product has the bits of the full one. Row i of the matrix is row ``source[i]``
+    of ``distinct``.
+    """
+
+    distinct: Tensor
+    source: Tensor
+
+    @classmethod
+    def of(cls, weights: Tensor) -> "EqualRows | None":
+        """Group the rows of a matrix from ``as_csr``; None if that saves little."""
+        n, values = len(weights), weights.values().detach()
+        if len(values) <= _LEAST_SHARED * n:
+            return None
+        pointers, columns = (
+            weights.crow_indices().numpy(),
+            weights.col_indices().numpy(),
+        )
+        sums = np.add.reduceat(columns, pointers[:-1].clip(max=len(columns) - 1))
+        counts = np.diff(pointers)
+        # Rows whose columns have different sums differ, which is much faster to test.
+        if 2 * counts[np.unique(sums, return_index=True)[1]].sum() > len(values):
+            return None
+        bits = values.view(torch.uint8).numpy().reshape(len(values), -1)
+        first: dict[bytes, int] = {}
+        equal = [
+            first.setdefault(columns[a:b].tobytes() + bits[a:b].tobytes(), i)
+            for i, (a, b) in enumerate(pairwise(pointers.tolist()))
+        ]
+        rows, source = np.unique(equal, return_inverse=True)
+        if 2 * counts[rows].sum() > len(values):
+            return None
+        matrix = sp.csr_array(
+            (values.double().numpy(), columns, pointers), weights.shape
+        )
+        return cls(as_csr(matrix[rows], weights.dtype), torch.from_numpy(source))
+
+    def into(self, out: Tensor, params: Tensor) -> Tensor:
+        """Write the product with ``(N, P)`` rows to ``out``, shape ``(n, P)``."""
+        means = params.new_empty(len(self.distinct), params.shape[1])
+        mix(params, self.distinct, out=means)
+        return torch.index_select(means, 0, self.source, out=out)
+
+
+Weights = Tensor | DeviceWeights | EqualRows
+
+
+def mix(params: Tensor, weights: Weights, *, out: Tensor | None = None) -> Tensor:
     """Average the peers' parameters with their neighbours': W @ params, ``(N, P)``.
 
-    Each row is summed in ascending peer order. ``weights`` is W from ``as_csr``, or on
-    a device. The result is ``out`` if given; reusing a buffer is about eight times
-    faster than writing to a fresh one, because of page faults.
+    Each row is summed in ascending peer order. ``weights`` is W from ``as_csr``, or a
+    prepared form of it. The result is ``out`` if given; reusing a buffer is about eight
+    times faster than writing to a fresh one, because of page faults.
     """
     if out is None:
         out = torch.empty_like(params)
-    if isinstance(weights, DeviceWeights):
+    if isinstance(weights, Tensor) and weights.is_sparse_csr and weights.is_cpu:
+        weights = EqualRows.of(weights) or weights
+    if not isinstance(weights, Tensor):
         return weights.into(out, params)
     if compiled_product(weights, params, out):
         return out
@@ -140,7 +193,7 @@ def mix_in_torch(params: Tensor, weights: Tensor, out: Tensor) -> Tensor:
 def average(
     model: FlatModel,
     params: Tensor,
-    weights: Tensor | DeviceWeights,
+    weights: Weights,
     *,
     out: Tensor | None = None,
 ) -> Tensor:

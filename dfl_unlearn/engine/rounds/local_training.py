@@ -1,7 +1,7 @@
 """Local work of one round: fixed blocks of peers, split into cache-sized chunks."""
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property, wraps
 from itertools import chain, pairwise
 from typing import Any, SupportsInt, TypeVar, cast
@@ -21,7 +21,7 @@ from dfl_unlearn.engine.kernels.autograd import (
     ClippedGradient,
     ModuleGradient,
 )
-from dfl_unlearn.engine.kernels.batch_sampling import Batches, BatchPlan
+from dfl_unlearn.engine.kernels.batch_sampling import Batch, Batches, BatchPlan
 from dfl_unlearn.engine.kernels.batched_linear_mlp import StackedKernel
 from dfl_unlearn.engine.kernels.batched_linear_mlp_gpu import GpuStackedKernel
 from dfl_unlearn.engine.kernels.compiled import AdamOptions, CompiledKernel
@@ -414,24 +414,43 @@ class LocalWork:
         peers: NDArray[np.int64],
         params: Tensor,
         velocity: Tensor | None,
+        idle: NDArray[np.bool_] | None = None,
     ) -> tuple[Figures, Figures]:
         """Run a chunk's local steps of round t (from 0), in place.
 
         ``peers`` is sorted by descending steps per round; ``params`` and the momentum
         buffers ``velocity`` have shape ``(k, P)``. Returns the loss of the first batch
         (NaN if it has no retained sample) and the sum over the steps of the data term's
-        gradient norms, shape ``(k,)`` each.
+        gradient norms, shape ``(k,)`` each. The caller discards the results of the
+        peers marked ``idle``; see ``skips_idle``.
         """
         if not self.config.local.known:
-            return self._run_external_local_steps(t, peers, params)
-        steps, scale = self.steps[peers], self._gradient_scale_factors(peers)
+            return self._run_external_local_steps(t, peers, params, idle)
+        scale = self._gradient_scale_factors(peers)
         rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
-        batches = iter(self._plan.iter_step_batches(peers, t * steps, steps))
+        batches = self._batches(t, peers, idle)
         first = next(batches)
         loss, norms = self._kernel.steps(
             params, chain([first], batches), rates, scale, velocity
         )
         return mark_empty_batches(loss, first), norms
+
+    def _batches(
+        self, t: int, peers: NDArray[np.int64], idle: NDArray[np.bool_] | None
+    ) -> Iterator[Batch]:
+        """Yield the batches of a chunk's steps in round t."""
+        steps = self.steps[peers]
+        for batch in self._plan.iter_step_batches(peers, t * steps, steps):
+            yield (
+                batch if idle is None else replace(batch, idle=idle[: len(batch.index)])
+            )
+
+    @property
+    def skips_idle(self) -> bool:
+        """Whether a round leaves the rows of idle peers unchanged."""
+        local = self.config.local
+        in_c = isinstance(self._kernel, CompiledKernel) and AdamOptions.of(local)
+        return self._kernel.skips_idle and bool(local.optimizer == "sgd" or in_c)
 
     @cached_property
     def _external_runner(self) -> ExternalStepRunner:
@@ -439,12 +458,18 @@ class LocalWork:
         return steps.taker(self.model, int(self._data.peers))
 
     def _run_external_local_steps(
-        self, t: int, peers: NDArray[np.int64], params: Tensor
+        self,
+        t: int,
+        peers: NDArray[np.int64],
+        params: Tensor,
+        idle: NDArray[np.bool_] | None,
     ) -> tuple[Figures, Figures]:
         """Run external local steps; norms are the update norm / learning rate."""
         data, numbers = self._data, self.numbers(peers)
         loss, before = np.full(len(peers), np.nan), params.clone()
         for i in np.flatnonzero(self.scale[peers]).tolist():
+            if idle is not None and idle[i]:
+                continue
             keep = data.keep[data.offsets[peers[i]] : data.offsets[peers[i] + 1]]
             peer = int(numbers[i])
             loss[i] = self._external_runner(
@@ -461,24 +486,28 @@ class LocalWork:
         peers: NDArray[np.int64],
         params: Tensor,
         state: Mapping[str, Tensor],
+        idle: NDArray[np.bool_] | None = None,
     ) -> tuple[Figures, Figures]:
         """Like ``round``, but with an optimizer of ``torch.optim``.
 
         ``state`` is the optimizer state, k rows per entry; it is updated in place.
         """
-        steps, scale = self.steps[peers], self._gradient_scale_factors(peers)
+        scale = self._gradient_scale_factors(peers)
         moving = np.where(scale > 0, 1.0, 0.0)
         rate = self.config.local.rate(t, self.config.rounds)
         if isinstance(self._kernel, CompiledKernel) and (
             adam := AdamOptions.of(self.config.local)
         ):
-            batches = list(self._plan.iter_step_batches(peers, t * steps, steps))
+            batches = list(self._batches(t, peers, idle))
             slots = [state[SLOT + key] for key in ("exp_avg", "exp_avg_sq", "step")]
             loss, norms = self._kernel.adam_steps(
                 adam, [params, *slots], batches, rate * moving, scale
             )
             return mark_empty_batches(loss, batches[0]), norms
         works = np.flatnonzero(scale > 0)
+        # A batched optimizer keeps the idle rows: its bits depend on the tensors' size.
+        if idle is not None and self._optimizer is None:
+            works = works[~idle[works]]
         alone = {
             i: LayerOptimizer(
                 self.config.local,
@@ -489,7 +518,7 @@ class LocalWork:
             for i in (works.tolist() if self._optimizer is None else ())
         }
         figures, first = [], None
-        for batch in self._plan.iter_step_batches(peers, t * steps, steps):
+        for batch in self._batches(t, peers, idle):
             first, k = first or batch, len(batch.index)
             gradient, stepped = torch.zeros_like(params[:k]), params[:k].clone()
             figures.append(

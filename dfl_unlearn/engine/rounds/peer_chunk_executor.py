@@ -34,10 +34,7 @@ def local_step_state_names(local: LocalSteps) -> tuple[str, ...]:
 
 @contextmanager
 def restoring_idle_rows(arrays: Iterable[Tensor], idle: Index | None) -> Iterator[None]:
-    """Undo all changes to the rows of peers that are idle in this round.
-
-    The entire chunk is always computed, so tensor shapes never change.
-    """
+    """Undo all changes to the rows of peers that are idle in this round."""
     if idle is None:
         yield
         return
@@ -98,12 +95,15 @@ class ChunkExecutor:
     """The local work of one chunk; implements ``ChunkWork``.
 
     ``work`` covers the entire shard, and ``chunk`` holds shard-local peer indices. The
-    work of the peers at the positions ``idle`` of the chunk is discarded.
+    work of the peers at the positions ``idle`` of the chunk is discarded, but their
+    losses are reported. The peers marked in ``skipped`` take no local steps and report
+    no loss.
     """
 
     work: LocalWork
     chunk: Index
     idle: Index | None = None
+    skipped: NDArray[np.bool_] | None = None
 
     @property
     def config(self) -> SimulationConfig:
@@ -125,32 +125,59 @@ class ChunkExecutor:
 
     def without(self, idle: NDArray[np.bool_]) -> "ChunkExecutor":
         """Return this work, with no effect at the marked peers."""
-        places = np.flatnonzero(idle)
-        both = places if self.idle is None else np.union1d(self.idle, places)
-        return replace(self, idle=both)
+        if not idle.any():
+            return self
+        return replace(
+            self, skipped=idle if self.skipped is None else idle | self.skipped
+        )
+
+    @property
+    def _discarded(self) -> Index | None:
+        """The positions of the idle and the skipped peers."""
+        if self.skipped is None:
+            return self.idle
+        places = np.flatnonzero(self.skipped)
+        return places if self.idle is None else np.union1d(self.idle, places)
 
     def steps(self, t: int, params: Tensor, rows: Rows) -> Report:
         """Take the local steps of round t in place."""
-        local = self.config.local
+        if self.skipped is None:
+            return self._steps(t, params, rows)
+        if self.skipped.all():
+            blank = torch.zeros(
+                2, len(params), dtype=torch.float64, device=params.device
+            )
+            report = Report(*(blank.numpy() if self.config.device == "cpu" else blank))
+        else:
+            report = self._steps(t, params, rows)
+        for values, nothing in ((report.loss, np.nan), (report.norms, 0.0)):
+            # As a tensor, an array shares its memory.
+            torch.as_tensor(values)[torch.from_numpy(self.skipped)] = nothing
+        return report
+
+    def _steps(self, t: int, params: Tensor, rows: Rows) -> Report:
+        local, work, skipped = self.config.local, self.work, self.skipped
         state = {name: rows[name] for name in local_step_state_names(local)}
-        with restoring_idle_rows((params, *state.values()), self.idle):
+        undone = self.idle if skipped is None or work.skips_idle else self._discarded
+        with restoring_idle_rows((params, *state.values()), undone):
             if torch_optimizer_state_names(local):
-                told = self.work.torch_optimizer_round(t, self.chunk, params, state)
+                told = work.torch_optimizer_round(t, self.chunk, params, state, skipped)
             else:
-                told = self.work.round(t, self.chunk, params, state.get("momentum"))
+                told = work.round(t, self.chunk, params, state.get("momentum"), skipped)
         return Report(*told)
 
     def gradient(self, t: int, params: Tensor) -> tuple[Tensor, Report]:
         """Return the gradients of the objectives on the batch of round t."""
-        with restoring_idle_rows((params,), self.idle):
+        idle = self._discarded
+        with restoring_idle_rows((params,), idle):
             gradient, loss, norms = self.work.gradient(t, self.chunk, params)
-        if self.idle is not None:
-            gradient[torch.from_numpy(self.idle)] = 0.0
+        if idle is not None:
+            gradient[torch.from_numpy(idle)] = 0.0
         return gradient, Report(loss, norms)
 
     def dp_sgd_step(self, t: int, params: Tensor) -> Report:
         """Take the private step of round t in place."""
-        with restoring_idle_rows((params,), self.idle):
+        with restoring_idle_rows((params,), self._discarded):
             return Report(*self.work.dp_sgd_round(t, self.chunk, params))
 
     def rate(self, t: int) -> float:

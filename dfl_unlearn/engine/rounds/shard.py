@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import allocate_uninitialized, take_rows
+from dfl_unlearn._core.arrays import allocate_uninitialized, index_to_slice, take_rows
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import device_of, to_device, to_numpy
 from dfl_unlearn.engine.failures.faults_per_shard import (
@@ -31,6 +31,8 @@ from dfl_unlearn.engine.failures.faults_per_shard import (
 from dfl_unlearn.engine.messages.inbox import Inbox
 from dfl_unlearn.engine.rounds.gossip_averaging import (
     DeviceWeights,
+    EqualRows,
+    Weights,
     as_csr,
     average,
     mix,
@@ -224,6 +226,8 @@ class Shard:
         inbox = self._inbox_if_needed()
         with np.errstate(over="ignore", invalid="ignore"):
             whole = self._all_at_once if inbox is None else None
+            if self._equal_rows and inbox is None and self._faults is None:
+                whole = self._equal_rows
             if whole is not None:
                 for name in self._trainer.mixed:
                     self._mix(name, *whole)
@@ -329,7 +333,7 @@ class Shard:
             return self._state["params"], torch.from_numpy(self._places)
         return self._kept["params"], torch.arange(len(self._places))
 
-    def _mix(self, name: str, place: slice, weights: Tensor | DeviceWeights) -> None:
+    def _mix(self, name: str, place: slice, weights: Weights) -> None:
         """Mix the rows of a block, including stale ones if messages are delayed."""
         out = self._next[name][place]
         late: list[tuple[int, Tensor]] = []
@@ -433,13 +437,17 @@ class Shard:
         dtype, rows = self._config.torch_dtype, links.weights
         blocks: Sequence[Tensor | DeviceWeights]
         # One product reads each row once, not once per block with a neighbour of it.
-        self._all_at_once: tuple[slice, Tensor] | None = None
+        self._all_at_once: tuple[slice, Weights] | None = None
+        self._equal_rows: tuple[slice, Weights] | None = None
         if self._config.device == "cpu":
             whole = as_csr(rows.copy(), dtype)  # a worker's links are read-only
             blocks = row_blocks(whole, self._peers)
             plain = self._model.mix_block is None
             if plain and len(links.own) == len(links.held) <= _MIXED_AT_ONCE:
                 self._all_at_once = slice(0, len(places)), whole
+            together = index_to_slice(places)
+            if plain and together and (equal := EqualRows.of(whole)):
+                self._equal_rows = together, equal
         else:
             blocks = [DeviceWeights(rows[p], dtype, self._device) for p in self._peers]
         self._mixing = [

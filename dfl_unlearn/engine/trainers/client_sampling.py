@@ -20,11 +20,11 @@ from functools import lru_cache
 from typing import ClassVar
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig, trainers
+from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.engine.trainers.interface import ChunkWork, Form, Report, Rows
 from dfl_unlearn.rng import RngTree
 
@@ -35,9 +35,8 @@ class ClientSampling:
     """FedAvg with partial participation: a random subset of peers trains per round.
 
     A server exchanges models only with the sampled peers. On other topologies all peers
-    still gossip. The others keep their optimizer state and report the loss NaN. The
-    simulator computes their steps and discards them, so sampling saves counted
-    gradients and messages, but no wall time.
+    still gossip. The others take no steps, keep their optimizer state and report the
+    loss NaN.
 
     Attributes:
         fraction: Fraction of the peers per round, in (0, 1]; rounded to a number of
@@ -85,12 +84,12 @@ class ClientSampling:
         sampled, params = work.participants(t), rows["params"]
         if sampled.all():
             return work.steps(t, params, rows)
-        idle, start = ~sampled[work.peers], params.clone()
-        report = work.without(idle).steps(t, params, rows)
-        params.sub_(start).mul_(len(sampled) / int(sampled.sum())).add_(start)
-        for values, blank in ((report.loss, np.nan), (report.norms, 0.0)):
-            # As a tensor, an array shares its memory.
-            torch.as_tensor(values)[torch.from_numpy(idle)] = blank
+        own = sampled[work.peers]
+        places = to_device(np.flatnonzero(own), params.device)
+        start = params.index_select(0, places)
+        report = work.without(~own).steps(t, params, rows)
+        update = params.index_select(0, places).sub_(start)
+        params[places] = update.mul_(len(sampled) / int(sampled.sum())).add_(start)
         return report
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> None:

@@ -118,7 +118,10 @@ class ChunkWork(Protocol):
         ...
 
     def without(self, idle: NDArray[np.bool_]) -> "ChunkWork":
-        """Return this work, with no effect at the marked peers, ``(k,)``."""
+        """Return this work, with no effect at the marked peers, ``(k,)``.
+
+        Their local steps are skipped, and report the loss NaN and the norm 0.
+        """
         ...
 
     def steps(self, t: int, params: Tensor, rows: Rows) -> Report:

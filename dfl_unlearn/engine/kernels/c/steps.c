@@ -47,7 +47,7 @@ typedef struct {
 
 typedef struct {
     Slot theta, velocity, squares, taken; /* the last two are Adam's */
-    const double *rates, *scale;
+    const double *rates, *scale, *idle;
     double *losses, *norms; /* of the first batch; summed over the steps */
 } Peers;
 
@@ -343,6 +343,8 @@ void train(const Model *m, Work *w, const Rule *rule, const Peers *peers,
            const Batch *batches, int64_t count, int64_t thread, int64_t threads)
 {
     for (int64_t i = thread; i < batches[0].peers; i += threads) {
+        if (peers->idle[i])
+            continue;
         const double scale = peers->scale[i], rate = peers->rates[i];
         Motion how = {.rule = rule,
                       .rate = rate,
