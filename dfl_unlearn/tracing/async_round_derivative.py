@@ -199,7 +199,7 @@ class EventRound:
             weights,
             batch.augmentation,
         )
-        return found.gradient.numpy(), (found.product + found.chosen).numpy()
+        return found.gradient.numpy(), found.product.numpy()
 
     def _descend_(
         self, values: _RoundBuffers, step: _EventStep, gradient: Floats

@@ -5,11 +5,10 @@ For k peers with parameters :math:`x_i`, directions :math:`v_i` and sample weigh
 
 .. math::
    g_i = \sum_r w_{ir} \nabla\ell_r(x_i), \qquad
-   p_i = \sum_r w_{ir} \nabla^2\ell_r(x_i)\, v_i, \qquad
-   c_i = \sum_r \kappa_{ir} \nabla\ell_r(x_i).
+   p_i = \sum_r w_{ir} \nabla^2\ell_r(x_i)\, v_i + \kappa_{ir} \nabla\ell_r(x_i).
 
-Linear models have closed forms, :math:`X^\top D X v` with all peers of a chunk in one
-product; other models differentiate :math:`g \cdot v` once more, batched by ``vmap``.
+Linear models and MLPs have closed forms, with all peers of a chunk in one product;
+other models differentiate :math:`g \cdot v` once more, batched by ``vmap``.
 """
 
 from dataclasses import dataclass
@@ -24,10 +23,12 @@ from torch.func import grad, vmap
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.kernels.augmentation import Augmentation
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel, LinearLayer
 from dfl_unlearn.models.loop_fallback import batched_or_looped
 from dfl_unlearn.models.modules.jacobian_products import without_fused_attention
+from dfl_unlearn.tracing.perceptron_tangents import PerceptronTangents
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -36,13 +37,12 @@ class BatchDerivatives:
 
     Attributes:
         gradient: Gradient of the batch loss.
-        product: Hessian of the batch loss times the direction.
-        chosen: Gradient of the traced samples' part of the loss.
+        product: Its tangent: the Hessian times the direction, plus the gradient of the
+            traced samples' part of the loss.
     """
 
     gradient: Tensor
     product: Tensor
-    chosen: Tensor
 
 
 class BatchLoss:
@@ -67,6 +67,8 @@ class BatchLoss:
         structure = model.structure
         linear = structure is not None and len(structure.layers) == 1
         self._layer = structure.layers[0] if structure and linear else None
+        stack = model.perceptron
+        self.perceptron = stack and PerceptronTangents(stack, store)
 
     def at(
         self,
@@ -77,12 +79,22 @@ class BatchLoss:
         chosen: NDArray[np.float64],
         augmentation: Augmentation | None = None,
     ) -> BatchDerivatives:
-        """Return the gradient, Hessian-vector product and traced samples' gradient.
+        """Return the gradient and its tangent.
 
         ``params`` and ``direction`` are float64, ``(k, P)``. The sample indices in the
         store and their ``weights`` in the loss and in its ``chosen`` (traced) part have
         shape ``(k, B)``.
         """
+        # Stored certificates of linear models depend on the bits of the form below.
+        if self.perceptron is not None and self._layer is None:
+            pairs = self.perceptron.pack("point", params, direction, slice(None))
+            with np.errstate(over="ignore", invalid="ignore"):
+                batch = Batch(index, weights, augmentation)
+                pairs = self.perceptron.gradients(pairs, batch, chosen)
+            both = params.new_empty(2, *params.shape)
+            for half, flat in enumerate(both):
+                self.perceptron.unpack_(pairs, half, flat, slice(None))
+            return BatchDerivatives(gradient=both[0], product=both[1])
         k, slots = index.shape
         rows = torch.from_numpy(index.reshape(-1))
         x = as_float_inputs(self._store.inputs[rows], torch.float64)
@@ -110,19 +122,16 @@ class BatchLoss:
     def _autograd_derivatives(
         self, row: Tensor, v: Tensor, x: Tensor, y: Tensor, w: Tensor, c: Tensor
     ) -> dict[str, Tensor]:
-        def gradient(row: Tensor, weights: Tensor) -> Tensor:
-            def loss(p: Tensor) -> Tensor:
-                return self._model.sample_losses(p, (x, y)) @ weights
-
-            found: Tensor = grad(loss)(row)
-            return found
+        def loss(p: Tensor) -> tuple[Tensor, Tensor]:
+            losses = self._model.sample_losses(p, (x, y))
+            return losses @ w, losses @ c
 
         def along(p: Tensor) -> tuple[Tensor, Tensor]:
-            g = gradient(p, w)
-            return g @ v, g
+            g, traced = grad(loss, has_aux=True)(p)
+            return g @ v + traced, g
 
         product, g = grad(along, has_aux=True)(row)
-        return {"gradient": g, "product": product, "chosen": gradient(row, c)}
+        return {"gradient": g, "product": product}
 
     def _closed_form_derivatives(
         self,
@@ -161,6 +170,5 @@ class BatchLoss:
             error, change = z - y[..., None], u
         return BatchDerivatives(
             gradient=collect(error * w[..., None]),
-            product=collect(change * w[..., None]),
-            chosen=collect(error * c[..., None]),
+            product=collect(change * w[..., None] + error * c[..., None]),
         )

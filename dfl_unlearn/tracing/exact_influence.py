@@ -101,7 +101,7 @@ _LOG = logging.getLogger(__name__)
 # Largest cost (per-sample gradients times parameters) of an automatic exact replay.
 _AFFORDABLE = 5e8
 _MEASURABLE = 2e10  # the same for leave_out, used where no other mode applies
-_AUTOGRAD = 10  # approximate slowdown of a model without closed forms
+_AUTOGRAD = 10  # approximate slowdown of a model that is not linear
 
 
 @phase("tracing influence")

@@ -31,9 +31,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.arrays import index_to_slice
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.tracing.batch_derivatives import BatchDerivatives, BatchLoss
-from dfl_unlearn.tracing.state_reconstruction import LocalStep, Replay, TracedSamples
+from dfl_unlearn.tracing.state_reconstruction import (
+    CHUNK_PEERS,
+    LocalStep,
+    Replay,
+    TracedSamples,
+)
+
+_IN_CACHE = 2**17  # parameters of the peers whose pairs take their steps together
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -49,10 +57,12 @@ class Change:
     @property
     def reached(self) -> NDArray[np.bool_]:
         """Mask ``(N,)`` of the peers with a nonzero entry."""
-        found = (self.params != 0).any(dim=1)
-        for slot in self.slots.values():
-            found |= (slot != 0).any(dim=1)
-        return found.numpy()
+        arrays = [rows.numpy() for rows in (self.params, *self.slots.values())]
+        reached: NDArray[np.bool_] = arrays[0][:, -1] != 0  # decides most rows at once
+        rest = np.flatnonzero(~reached)
+        for rows in arrays:
+            reached[rest] |= rows[rest].any(axis=1)
+        return reached
 
 
 class RoundDerivative(Protocol):
@@ -121,40 +131,89 @@ class LocalDerivative:
         active = change.reached
         active[list(self._chosen.owners)] = True
         active &= self._replay.works(t)
-        for steps in self._replay.local_steps(t, active):
-            at = torch.from_numpy(steps[0].peers)
-            x, v = _params_and_momentum(before, at, self._momentum)
-            moved = local[at]
-            dv = velocity["momentum"][at] if velocity else torch.zeros_like(moved)
-            self.step_with_tangent_(steps, x, v, moved, dv)
-            local[at] = moved
-            if velocity:
-                velocity["momentum"][at] = dv
+        closed_form, together = self._loss.perceptron, CHUNK_PEERS
+        if closed_form is not None:
+            together = min(together, max(1, _IN_CACHE // local.shape[1]))
+        for steps in self._replay.local_steps(t, active, together):
+            if closed_form is None:
+                self._step_by_autograd_(steps, before, local, velocity.get("momentum"))
+            else:
+                self._step_pairs_(steps, before, local, velocity.get("momentum"))
+        if (gains := self._replay.gains) is not None:
+            local = change.params.lerp(local, gains)
         if velocity:
             self._replay.zero_crashed_peer_state(t, velocity["momentum"])
         return Change(params=local, slots=velocity)
 
-    def step_with_tangent_(
-        self, steps: list[LocalStep], x: Tensor, v: Tensor, moved: Tensor, dv: Tensor
+    def _step_by_autograd_(
+        self,
+        steps: list[LocalStep],
+        before: PeerState,
+        tangent: Tensor,
+        velocity: Tensor | None,
     ) -> None:
-        """Take some peers' local steps and propagate a tangent, all in place.
-
-        ``x`` and ``v`` are their parameters and momentum, ``(k, P)`` float64; ``moved``
-        and ``dv`` are the corresponding tangents.
-        """
-        gains = self._replay.gains
-        begun = None if gains is None else (x.clone(), moved.clone())
+        """Propagate some peers' rows of the ``(N, P)`` tangents through their steps."""
+        at = torch.from_numpy(steps[0].peers)
+        x, v = _params_and_momentum(before, at, self._momentum)
+        moved = tangent[at]
+        dv = torch.zeros_like(moved) if velocity is None else velocity[at]
         for step in steps:
             k = len(step.peers)
             found = self._derivatives_at(step, x[:k], moved[:k])
             scale, decay, rate, keep = _step_coefficients(step, self._momentum)
-            rise = scale * (found.product + found.chosen) + decay * moved[:k]
+            rise = scale * found.product + decay * moved[:k]
             dv[:k] = torch.where(rate > 0, keep * dv[:k] + rise, dv[:k])
             moved[:k] -= rate * dv[:k]
             _take_primal_step(step, found.gradient, x, v, self._momentum)
-        if gains is not None and begun is not None:
-            for now, start in zip((x, moved), begun, strict=True):
-                now.copy_(start.lerp(now, gains[steps[0].peers]))
+        tangent[at] = moved
+        if velocity is not None:
+            velocity[at] = dv
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def _step_pairs_(
+        self,
+        steps: list[LocalStep],
+        before: PeerState,
+        tangent: Tensor,
+        velocity: Tensor | None,
+    ) -> None:
+        """Do the same for a perceptron, whose values and tangents take one update."""
+        model, chosen, peers = self._loss.perceptron, self._chosen, steps[0].peers
+        assert model is not None
+        assert chosen is not None
+        at = index_to_slice(peers) or peers
+        pairs, speeds = model.pack("point", before.params, tangent, at), None
+        if velocity is not None:
+            rest = velocity.new_zeros(()).expand_as(velocity)
+            speeds = model.pack(
+                "speed", before.slots.get("momentum", rest), velocity, at
+            )
+        for step in steps:
+            k, rate = len(step.peers), step.rates[:, None, None]
+            decay = np.where(rate > 0, step.decay[:, None, None], 0.0)
+            gradients = model.gradients(
+                [pair[:k] for pair in pairs],
+                step.batch,
+                chosen.weights(step.batch),
+                factor=step.scale * (step.rates if speeds is None else step.rates > 0),
+                only_tangent=step is steps[-1],  # the replay supplies the next state
+            )
+            for depth, gradient in enumerate(gradients):
+                part = slice(k), slice(-gradient.shape[1], None)
+                x = pairs[depth][part]
+                if speeds is not None:
+                    v = speeds[depth][part]
+                    v *= np.where(rate > 0, self._momentum, 1.0)
+                    v += gradient
+                    if decay.any():
+                        v += np.multiply(decay, x, out=gradient)
+                    np.multiply(rate, v, out=gradient)
+                elif decay.any():
+                    x *= 1 - rate * decay
+                x -= gradient
+        model.unpack_(pairs, 1, tangent, at)
+        if speeds is not None and velocity is not None:
+            model.unpack_(speeds, 1, velocity, at)
 
     def backward(
         self,
@@ -339,7 +398,7 @@ class GradientTrackingRound:
         for step, at in self._first_steps(t, active):
             found = self._derivatives_at(step, state.params[at].double(), change[at])
             scale, decay, rate, _ = _step_coefficients(step, 0.0)
-            rise = scale * (found.product + found.chosen) + decay * change[at]
+            rise = scale * found.product + decay * change[at]
             total[at] = torch.where(rate > 0, rise, 0.0)
         return total
 

@@ -37,7 +37,7 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
 
-_CHUNK_PEERS = 16  # as in local training
+CHUNK_PEERS = 16  # as in local training
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -187,7 +187,7 @@ class Replay:
         )
 
     def local_steps(
-        self, t: int, active: NDArray[np.bool_]
+        self, t: int, active: NDArray[np.bool_], together: int = CHUNK_PEERS
     ) -> Iterator[list[LocalStep]]:
         """Yield the local steps of the ``active`` peers in round t, one list per chunk.
 
@@ -199,20 +199,18 @@ class Replay:
             if not len(peers):
                 continue
             peers = peers[np.argsort(-self.steps[peers], kind="stable")]
-            for first in range(0, len(peers), _CHUNK_PEERS):
-                chunk = peers[first : first + _CHUNK_PEERS]
-                yield [
-                    self.local_step(t, chunk[self.steps[chunk] > s], s)
-                    for s in range(int(self.steps[chunk].max()))
-                ]
+            for first in range(0, len(peers), together):
+                chunk = peers[first : first + together]
+                steps = self.steps[chunk]
+                batches = self._plan.iter_step_batches(chunk, t * steps, steps)
+                yield [self._step(t, chunk[: len(b.index)], b) for b in batches]
 
-    def local_step(self, t: int, peers: NDArray[np.int64], s: int = 0) -> LocalStep:
-        """Return step s of round t of some peers of one block."""
+    def _step(self, t: int, peers: NDArray[np.int64], batch: Batch) -> LocalStep:
         scale = self.scale[peers]
         rate = self.rates[min(t, self.rounds - 1)]
         return LocalStep(
             peers=peers,
-            batch=self._plan.batch(peers, t * self.steps[peers] + s),
+            batch=batch,
             rates=np.where(scale > 0, rate, 0.0),
             scale=scale,
             decay=scale * self.run.model.l2 + self.config.local.weight_decay,
@@ -234,7 +232,11 @@ class Replay:
 
     def mix(self, t: int, rows: Tensor, *, back: bool = False) -> Tensor:
         """Multiply ``(N, P)`` rows by round t's W, or W' if ``back``, in float64."""
-        weights = self.schedule.at(t).weights
+        topology = self.schedule.at(t)
+        if topology.server:  # it excludes faults, and W is symmetric
+            members = torch.from_numpy(topology.members)
+            return rows.index_put((members,), rows[members].mean(dim=0))
+        weights = topology.weights
         if self.faults is not None:
             weights = self.faults.weights(t).by_age[0]
         mixed = (weights.T if back else weights) @ rows.numpy()

@@ -18,7 +18,10 @@ from dfl_unlearn._core.arrays import gather_rows_as_floats
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.interface import StepRule, StoreKernel
 from dfl_unlearn.models.flat import LinearLayer, LinearStack, Segment
-from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
+from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
+    Activation,
+    LossName,
+)
 
 Floats = NDArray[np.floating]
 _FEW_OUTPUTS = 12
@@ -78,7 +81,7 @@ class StackedKernel(StoreKernel):
         slope = (
             None
             if last.activation == "none"
-            else _activation_derivative(last, acts[-1])
+            else activation_derivative(last.activation, acts[-1])
         )
         loss, delta = losses_and_output_gradients(
             self._loss, acts.pop(), labels, batch.weights
@@ -106,10 +109,10 @@ class StackedKernel(StoreKernel):
             np.matmul(
                 d.transpose(0, 2, 1),
                 inputs,
-                out=_stacked_parameter_view(gradient, layer.weight),
+                out=stacked_parameter_view(gradient, layer.weight),
             )
             if layer.bias is not None:
-                np.sum(d, axis=1, out=_stacked_parameter_view(gradient, layer.bias))
+                np.sum(d, axis=1, out=stacked_parameter_view(gradient, layer.bias))
         if velocity is None:
             theta -= gradient
         else:
@@ -150,10 +153,10 @@ class StackedKernel(StoreKernel):
         k, slots, _ = x.shape
         out = self._buffer("z", depth, (k, slots, layer.weight.shape[0]))
         np.matmul(
-            x, _stacked_parameter_view(theta, layer.weight).transpose(0, 2, 1), out=out
+            x, stacked_parameter_view(theta, layer.weight).transpose(0, 2, 1), out=out
         )
         if layer.bias is not None:
-            out += _stacked_parameter_view(theta, layer.bias)[:, None, :]
+            out += stacked_parameter_view(theta, layer.bias)[:, None, :]
         if layer.activation == "relu":
             np.maximum(out, 0, out=out)
         elif layer.activation == "tanh":
@@ -170,10 +173,10 @@ class StackedKernel(StoreKernel):
         for depth in range(len(self._layers) - 1, 0, -1):
             layer = self._layers[depth]
             below = self._buffer("d", depth, acts[depth].shape)
-            np.matmul(
-                deltas[0], _stacked_parameter_view(theta, layer.weight), out=below
+            np.matmul(deltas[0], stacked_parameter_view(theta, layer.weight), out=below)
+            below *= activation_derivative(
+                self._layers[depth - 1].activation, acts[depth]
             )
-            below *= _activation_derivative(self._layers[depth - 1], acts[depth])
             deltas.insert(0, below)
         return deltas
 
@@ -248,11 +251,11 @@ def losses_and_output_gradients(
     return (losses * weights).sum(axis=1).astype(np.float64), z
 
 
-def _activation_derivative(layer: LinearLayer, out: Floats) -> NDArray[Any]:
-    """Return the derivative of a layer's activation, given its output."""
-    if layer.activation == "relu":
+def activation_derivative(activation: Activation, out: Floats) -> NDArray[Any]:
+    """Return the derivative of an activation, given its output."""
+    if activation == "relu":
         return out > 0
-    return out * (1 - out) if layer.activation == "sigmoid" else 1 - out * out
+    return out * (1 - out) if activation == "sigmoid" else 1 - out * out
 
 
 def _max_output(z: Floats) -> Floats:
@@ -266,7 +269,7 @@ def _max_output(z: Floats) -> Floats:
     return np.asarray(outputs.max(axis=0)).reshape(z.shape[:2])
 
 
-def _stacked_parameter_view(theta: Floats, segment: Segment) -> Floats:
+def stacked_parameter_view(theta: Floats, segment: Segment) -> Floats:
     """Return one parameter of all peers as a view, ``(k, *shape)``."""
     part = theta[:, segment.offset : segment.offset + segment.size]
     return part.reshape(len(theta), *segment.shape)  # splitting an axis never copies
