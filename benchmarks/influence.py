@@ -5,9 +5,13 @@ the pairwise influence from the topology alone and the bounds from recorded grad
 norms; the training time is extrapolated from a few rounds. Also measures the overhead
 of recording the norms.
 
-    python benchmarks/influence.py
+With ``--exact`` it compares the CPU time of one peer's exact influence with that of the
+training's rounds instead, for 16 peers on MNIST. Each ratio is the median of three.
+
+    python benchmarks/influence.py [--exact]
 """
 
+import argparse
 import os
 import statistics
 import time
@@ -17,8 +21,10 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 from engine import Engine, make_data, seconds
+from mixing import timed_training
 from tables import write_table
 
+from dfl_unlearn import LocalSteps, PeerData, SimulationConfig, influence
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.kernels import batched_linear_mlp
 from dfl_unlearn.topology.load_and_save import load_topology
@@ -27,7 +33,30 @@ from dfl_unlearn.tracing.influence_trace import influence_bounds, influence_matr
 PEERS, ROUNDS = 1000, 1000
 
 
+def exact_influence() -> list[dict[str, object]]:
+    """Return the cost of exact influence in trainings, by model."""
+    data = PeerData.load("mnist", peers=16)
+    local = LocalSteps(steps=2, learning_rate=0.05)
+    rows: list[dict[str, object]] = []
+    for model, rounds in (("logistic", 300), ("mlp", 100)):
+        config, ratios = SimulationConfig(rounds=rounds, local=local), []
+        for _ in range(3):
+            run, per_round = timed_training("ring", data, model, config)
+            began = time.process_time()
+            influence(run, 3, mode="exact")
+            ratios.append((time.process_time() - began) / (rounds * per_round))
+        ratio = statistics.median(ratios)
+        print(f"exact influence, {model}: {ratio:.1f} trainings")
+        rows.append({"model": model, "ratio": ratio})
+    return rows
+
+
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--exact", action="store_true")
+    if parser.parse_args().exact:
+        write_table("exact_influence", exact_influence())
+        return
     topology = load_topology("random-regular", n=PEERS, degree=4)
     norms_of = batched_linear_mlp._squared_norms
     rows = []

@@ -4,12 +4,17 @@ Compares one gossip average of 1,000 peers with 50,890 parameters, written to th
 buffer, with one copy of the same array. Then measures the growth of resident memory
 over 100 rounds.
 
-    python benchmarks/mixing.py
+With ``--server`` it compares the CPU time of rounds on MNIST instead: a server against
+a ring, and a tenth of the clients against all. Each ratio is the median of three.
+
+    python benchmarks/mixing.py [--server]
 """
 
+import argparse
 import os
 import statistics
 import time
+from dataclasses import replace
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -19,6 +24,14 @@ import torch
 from engine import Engine, make_data
 from tables import write_table
 
+from dfl_unlearn import (
+    ClientSampling,
+    ExecutionConfig,
+    LocalSteps,
+    PeerData,
+    SimulationConfig,
+    simulate,
+)
 from dfl_unlearn._core.arrays import allocate_uninitialized
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.rounds.gossip_averaging import as_csr, mix
@@ -79,7 +92,56 @@ def growth(rounds: int = 100) -> float:
     return float(np.median(resident[-10:]) - np.median(resident[:10]))
 
 
+class RoundTimer:
+    """A callback that notes the CPU time after each round."""
+
+    def __init__(self) -> None:
+        self.times: list[float] = []
+
+    def on_round(self, info) -> None:
+        self.times.append(time.process_time())
+
+
+def timed_training(topology, data, model, config):
+    """Return a run and its CPU seconds per round, without set-up and evaluation."""
+    timer = RoundTimer()
+    config = replace(config, evaluate_every=0, evaluate_rows=128)
+    run = simulate(
+        topology, data, model, config, execution=ExecutionConfig(), callbacks=[timer]
+    )
+    return run, float(np.diff(timer.times[:-1]).mean())
+
+
+def server_rounds() -> list[dict[str, object]]:
+    """Return the CPU time of FedAvg's rounds relative to two alternatives."""
+    many, hundred = (PeerData.load("mnist", peers=n) for n in (539, 100))
+    server, ring = (load_topology(name, n=many.n) for name in ("server", "ring"))
+    steps = SimulationConfig(rounds=12, local=LocalSteps(steps=2))
+    epoch = SimulationConfig(rounds=8, local=LocalSteps(epochs=1))
+    tenth = replace(epoch, trainer=ClientSampling(fraction=0.1))
+    cases = {
+        "server against ring, logistic, 539 peers": [
+            (topology, many, "logistic", steps) for topology in (server, ring)
+        ],
+        "a tenth of the clients against all, MLP, 100 peers": [
+            ("server", hundred, "mlp", config) for config in (tenth, epoch)
+        ],
+    }
+    rows: list[dict[str, object]] = []
+    for name, sides in cases.items():
+        turns = [[timed_training(*side)[1] for side in sides] for _ in range(3)]
+        ratio = statistics.median(a / b for a, b in turns)
+        print(f"{name}: ratio {ratio:.2f}")
+        rows.append({"what": name, "ratio": ratio})
+    return rows
+
+
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--server", action="store_true")
+    if parser.parse_args().server:
+        write_table("server", server_rounds())
+        return
     with limited_threads(1):
         rows = mixing()
         grown = growth()

@@ -5,7 +5,10 @@ is the lower bound for any command that trains. The small case is that of ``swee
 its time includes retraining, two protocols, metrics, files and its part of the sweep's
 tables.
 
-    python benchmarks/start.py
+With ``--mnist`` it compares the CPU time of the first load of MNIST with that of
+importing torch instead, each time in a fresh process.
+
+    python benchmarks/start.py [--mnist]
 """
 
 import argparse
@@ -27,6 +30,16 @@ IMPORTS = (
     "from dfl_unlearn import simulate, unlearn",
 )
 CASES = 20
+LOADING = """
+from time import process_time as now
+began = now()
+import torch
+importing = now() - began
+from dfl_unlearn import PeerData, simulate
+began = now()
+PeerData.load("mnist", peers=10)
+print((now() - began) / importing)
+"""
 
 
 def seconds_of(arguments: list[str]) -> float:
@@ -49,7 +62,13 @@ def small_case(place: Path) -> tuple[float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--mnist", action="store_true")
     args = parser.parse_args()
+    if args.mnist:
+        command = [sys.executable, "-c", LOADING]
+        ratios = [float(subprocess.check_output(command)) for _ in range(args.repeats)]
+        print(f"loading MNIST against importing torch: {statistics.median(ratios):.2f}")
+        return
     with tempfile.TemporaryDirectory() as place:
         whole, training = small_case(Path(place))
         print(f"{whole - training:5.2f} s  a small case, excluding training")
