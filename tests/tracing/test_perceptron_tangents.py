@@ -66,7 +66,11 @@ def test_three_layers_with_and_without_bias(activation, changes, monkeypatch):
 @pytest.mark.parametrize("loss", ["binary-logistic", "squared-error"])
 def test_one_output_after_an_activation(loss, monkeypatch):
     layers = [nn.Linear(6, 5), nn.Sigmoid(), nn.Linear(5, 1), nn.Tanh()]
-    check_against_autograd(blobs(SIZES, classes=2), layers, loss, CONFIG, monkeypatch)
+    data = blobs(SIZES, classes=2)
+    if loss == "squared-error":
+        parts = [(x, x.sum(1).sin()) for x in data.store.inputs.split(SIZES)]
+        data = PeerData.from_tensors(parts, test=parts[0])
+    check_against_autograd(data, layers, loss, CONFIG, monkeypatch)
 
 
 @pytest.mark.long
