@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import numpy as np
@@ -13,6 +13,7 @@ from torch import Tensor
 from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.engine.kernels.compiled_mixing import compiled_product
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.topology.graph import Topology
 
 _LONGEST = 32  # maximum neighbours per row; beyond that the product is dense
 _COLUMNS = 8192  # mixed at a time, so that a row's sum stays in the first-level cache
@@ -158,6 +159,20 @@ class EqualRows:
         means = params.new_empty(len(self.distinct), params.shape[1])
         mix(params, self.distinct, out=means)
         return torch.index_select(means, 0, self.source, out=out)
+
+
+def with_equal_rows(topology: Topology, dtype: str) -> Topology:
+    """Return a new run's topology, with weights of exactly 1/N if all are that nearly.
+
+    Mixing rules give the diagonal the rest of its row, whose last bits would keep
+    ``EqualRows`` from applying in float64. A stored run keeps the weights it has.
+    """
+    n, values = topology.n, topology.weights.data
+    if n <= _LEAST_SHARED or len(values) < n * n or abs(values - 1 / n).max() > 1e-12:
+        return topology
+    if np.ptp(values.astype(dtype)) == 0:
+        return topology
+    return replace(topology, weights=sp.csr_array(np.full((n, n), 1 / n)))
 
 
 Weights = Tensor | DeviceWeights | EqualRows
