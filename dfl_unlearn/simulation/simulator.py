@@ -37,6 +37,7 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
     peer_scores,
     versions,
 )
+from dfl_unlearn.engine.rounds.gossip_averaging import with_equal_rows
 from dfl_unlearn.engine.rounds.shard import unaveraged_layer_slices
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -326,6 +327,7 @@ def plan_training(
         config = converging(data, model, rounds=rounds, seed=seed)
         if topology.stochastic == "column" and config.trainer == DSgd():
             config = replace(config, trainer=PushSum())
+    topology = with_equal_rows(topology, config.dtype)
     config = bind_topology_schedule(closed_form_if_ridge_head(config, model), topology)
     if topology.n != data.n:
         raise TopologyError(

@@ -1,16 +1,27 @@
 """Equal rows of the mixing matrix are summed once, with the full product's bits."""
 
+from dataclasses import replace
+
+import networkx as nx
 import numpy as np
 import pytest
 import scipy.sparse as sp
 import torch
 from networks import blobs
 
-from dfl_unlearn import RngTree, SimulationConfig, load_topology, simulate
+from dfl_unlearn import (
+    RngTree,
+    SimulationConfig,
+    Topology,
+    load_topology,
+    resume,
+    simulate,
+)
 from dfl_unlearn.engine.rounds import gossip_averaging
 from dfl_unlearn.engine.rounds.gossip_averaging import EqualRows, as_csr, mix
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
+from dfl_unlearn.simulation import simulator
 from dfl_unlearn.topology.peer_departure import without_peer
 
 PEERS = 23
@@ -52,16 +63,42 @@ def test_each_distinct_row_is_summed_once(weights, needed, columns, products):
     assert products == [needed]
 
 
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("name", ["server", "complete"])
 def test_training_sums_each_model_once_per_round_and_keeps_its_digest(
-    name, products, monkeypatch
+    name, dtype, products, monkeypatch
 ):
-    inputs = name, blobs([5] * PEERS), "logistic", SimulationConfig(rounds=3)
+    inputs = (
+        name,
+        blobs([5] * PEERS),
+        "logistic",
+        SimulationConfig(rounds=3, dtype=dtype),
+    )
     run = simulate(*inputs)
     assert products == [PEERS] * 3
     monkeypatch.setattr(EqualRows, "of", lambda weights: None)
     assert simulate(*inputs).digest == run.digest
     assert products[3:] == [PEERS**2] * 3
+
+
+@pytest.mark.long
+def test_a_stored_run_keeps_weights_that_differ_by_rounding(tmp_path, monkeypatch):
+    data, config = blobs([5] * PEERS), SimulationConfig(rounds=4, dtype="float64")
+    with monkeypatch.context() as released:
+        released.setattr(simulator, "with_equal_rows", lambda topology, _: topology)
+        whole = simulate("server", data, "logistic", config)
+        simulate("server", data, "logistic", replace(config, rounds=2), folder=tmp_path)
+    resumed = resume(tmp_path, rounds=4, data=data)
+    assert resumed.digest == whole.digest
+    assert simulator.retrain(resumed, data).state.params.equal(whole.state.params)
+    new = simulate("server", data, "logistic", config)
+    assert 0 < (new.state.params - whole.state.params).abs().max() < 1e-14
+
+
+def test_weights_that_are_not_one_mean_stay():
+    lazy = Topology.from_graph(nx.complete_graph(PEERS), "lazy", kappa=1e-9)
+    for topology in (lazy, load_topology("ring", n=PEERS)):
+        assert gossip_averaging.with_equal_rows(topology, "float64") is topology
 
 
 def test_each_worker_forms_one_mean_with_the_bits_of_one_process(products):
