@@ -68,7 +68,7 @@ class BatchLoss:
         linear = structure is not None and len(structure.layers) == 1
         self._layer = structure.layers[0] if structure and linear else None
         stack = model.perceptron
-        self.perceptron = stack and PerceptronTangents(stack, store)
+        self.perceptron = PerceptronTangents(stack, store) if stack else None
 
     def at(
         self,

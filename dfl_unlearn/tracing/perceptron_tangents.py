@@ -86,7 +86,8 @@ class PerceptronTangents:
         ``only_tangent`` only the lower halves are computed and returned.
         """
         x, unit = self._features(batch)
-        inputs, outputs = [x], []
+        inputs = [x]
+        outputs: list[Floats] = []
         for depth, (layer, pair) in enumerate(zip(self._layers, pairs, strict=True)):
             if depth:
                 below, moved = _halves(outputs[-1])
@@ -133,12 +134,13 @@ class PerceptronTangents:
 
         Scaling the small products instead of the pixels saves a pass over them.
         """
-        rows = torch.from_numpy(self._inputs[batch.index.reshape(-1)])
+        rows = self._inputs[batch.index.reshape(-1)]
         if batch.augmentation is not None:
-            rows = batch.augmentation(as_float_inputs(rows, torch.float64))
-        unit = IMAGE_SCALE if rows.dtype == torch.uint8 else 1.0
-        x = self._buffer("x", 0, *batch.index.shape, self._inputs[0].size + 1)
-        torch.from_numpy(x)[..., :-1] = rows.reshape(*batch.index.shape, -1)
+            images = as_float_inputs(torch.from_numpy(rows), torch.float64)
+            rows = batch.augmentation(images).numpy()
+        unit = IMAGE_SCALE if rows.dtype == np.uint8 else 1.0
+        x = self._buffer("x", 0, *batch.index.shape, rows[0].size + 1)
+        x[..., :-1] = rows.reshape(*batch.index.shape, -1)
         x[..., -1] = unit
         return x.swapaxes(1, 2), unit
 

@@ -116,6 +116,7 @@ class LocalDerivative:
         self._chosen = chosen
         self._loss = BatchLoss(replay.run.model, replay.run.data.store)
         self._momentum = replay.config.local.momentum
+        self._stepped = torch.empty(0, dtype=torch.float64)  # reuse avoids page faults
 
     def start(self, state: PeerState) -> Change:
         """Return the tangent of the initial state, which is zero."""
@@ -124,9 +125,12 @@ class LocalDerivative:
         return Change(params=zeros, slots=slots)
 
     def forward(self, t: int, before: PeerState, change: Change) -> Change:
-        """Propagate a tangent of ``before`` through the local steps of round t."""
+        """Propagate a tangent of ``before`` through the local steps of round t.
+
+        The next call may overwrite the result's ``params``.
+        """
         assert self._chosen is not None
-        local = change.params.clone()
+        local = self._stepped.resize_as_(change.params).copy_(change.params)
         velocity = {k: v.clone() for k, v in change.slots.items()}
         active = change.reached
         active[list(self._chosen.owners)] = True

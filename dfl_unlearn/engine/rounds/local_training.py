@@ -1,7 +1,7 @@
 """Local work of one round: fixed blocks of peers, split into cache-sized chunks."""
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, wraps
 from itertools import chain, pairwise
 from typing import Any, SupportsInt, TypeVar, cast
@@ -428,22 +428,24 @@ class LocalWork:
             return self._run_external_local_steps(t, peers, params, idle)
         scale = self._gradient_scale_factors(peers)
         rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
-        batches = self._batches(t, peers, idle)
+        batches = self._round_batches(t, peers, idle)
         first = next(batches)
         loss, norms = self._kernel.steps(
             params, chain([first], batches), rates, scale, velocity
         )
         return mark_empty_batches(loss, first), norms
 
-    def _batches(
+    def _round_batches(
         self, t: int, peers: NDArray[np.int64], idle: NDArray[np.bool_] | None
     ) -> Iterator[Batch]:
         """Yield the batches of a chunk's steps in round t."""
         steps = self.steps[peers]
         for batch in self._plan.iter_step_batches(peers, t * steps, steps):
-            yield (
-                batch if idle is None else replace(batch, idle=idle[: len(batch.index)])
-            )
+            if idle is None:
+                yield batch
+            else:
+                own = idle[: len(batch.index)]
+                yield Batch(batch.index, batch.weights, batch.augmentation, own)
 
     @property
     def skips_idle(self) -> bool:
@@ -498,7 +500,7 @@ class LocalWork:
         if isinstance(self._kernel, CompiledKernel) and (
             adam := AdamOptions.of(self.config.local)
         ):
-            batches = list(self._batches(t, peers, idle))
+            batches = list(self._round_batches(t, peers, idle))
             slots = [state[SLOT + key] for key in ("exp_avg", "exp_avg_sq", "step")]
             loss, norms = self._kernel.adam_steps(
                 adam, [params, *slots], batches, rate * moving, scale
@@ -518,7 +520,7 @@ class LocalWork:
             for i in (works.tolist() if self._optimizer is None else ())
         }
         figures, first = [], None
-        for batch in self._batches(t, peers, idle):
+        for batch in self._round_batches(t, peers, idle):
             first, k = first or batch, len(batch.index)
             gradient, stepped = torch.zeros_like(params[:k]), params[:k].clone()
             figures.append(
