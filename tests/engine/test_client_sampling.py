@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 from networks import blobs
+from stand_in_device import StandIn
 from torch import nn
 
 from dfl_unlearn import (
@@ -124,6 +125,15 @@ def test_a_chunk_without_a_sampled_peer_is_not_started(monkeypatch):
     )
     trained(kernel="vmap", block_peers=1)
     assert len(started) == CONFIG.rounds * 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kernel", ["stacked", "loop"])
+def test_a_gpu_samples_as_the_cpu_does(run, kernel, monkeypatch):
+    with StandIn().as_gpu(monkeypatch):
+        there = trained(device="cuda", kernel=kernel, chunk_peers=2)
+    torch.testing.assert_close(there.state.params, run.state.params)
+    np.testing.assert_allclose(there.history.loss, run.history.loss)
 
 
 def test_sampling_everyone_is_d_sgd_to_the_bit():
