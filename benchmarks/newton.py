@@ -2,16 +2,18 @@
 
 Prints the tables of ``docs/newton.md``. Seconds are CPU time.
 
-    python benchmarks/newton.py [--only convex|networks|accuracy] [--fashion-mnist FILE]
+    python benchmarks/newton.py [--only PART] [--fashion-mnist FILE] [--peers N ...]
 
-``accuracy`` needs MNIST in ``DFL_UNLEARN_DATA``. It includes Fashion-MNIST if given a
-file in the format of the dataset ``arrays``.
+``accuracy`` and ``speed`` need MNIST in ``DFL_UNLEARN_DATA``. ``accuracy`` includes
+Fashion-MNIST if given a file in the format of the dataset ``arrays``. ``speed`` and
+``gradient`` print ratios of CPU time on one thread, each the median of three.
 """
 
 import argparse
 import os
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -35,10 +37,12 @@ from dfl_unlearn import (
     converging,
     simulate,
     unlearn,
+    zoo,
 )
 from dfl_unlearn.data.backdoor_trigger import Trigger
 from dfl_unlearn.data.poisoning import backdoored
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
+from dfl_unlearn.rng import RngTree
 
 TRIGGER = Trigger(size=2)
 CLASS = 6
@@ -178,15 +182,69 @@ def accuracy(fashion: str | None) -> None:
         )
 
 
+def print_ratios(title: str, calls: dict[str, Callable[[], object]]) -> None:
+    """Time the calls in turn, three times; print their ratios to the first."""
+    seconds = np.empty((3, len(calls)))
+    for repeat, (k, call) in product(range(3), enumerate(calls.values())):
+        began = time.process_time()
+        call()
+        seconds[repeat, k] = time.process_time() - began
+    print(title)
+    ratios = np.median(seconds / seconds[:, :1], axis=0)
+    for name, taken, ratio in zip(calls, np.median(seconds, 0), ratios, strict=True):
+        print(f"  {name:<15}{taken:6.2f} s{ratio:6.2f}", flush=True)
+
+
+def speed(sizes: list[int]) -> None:
+    """Time entire calls of ``unlearn`` with default settings."""
+    for peers in sizes:
+        run = simulate("ring", PeerData.load("mnist", peers=peers), "mlp")
+        print_ratios(
+            f"mlp on MNIST, ring of {peers} peers, one peer forgotten",
+            {
+                name: partial(unlearn, run, REQUESTS["peer"], name)
+                for name in ("retrain", "newton-fisher", "rr-du")
+            },
+        )
+
+
+def gradient() -> None:
+    """Time a gradient in the flat vector against one through a hand-written split."""
+    model = zoo.build("resnet18", input_shape=(3, 32, 32), num_classes=10)
+    leaf = model.init(RngTree(0)).requires_grad_()
+    images = torch.rand(32, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+    batch, segments = (images, torch.arange(32) % 10), model.segments
+
+    def with_one_split():
+        parts = leaf.split([segment.size for segment in segments.values()])
+        pairs = zip(segments.items(), parts, strict=True)
+        named = {name: part.view(segment.shape) for (name, segment), part in pairs}
+        return torch.autograd.grad(model.named_sample_losses(named, batch).sum(), leaf)
+
+    def as_in_protocols():
+        return torch.autograd.grad(model.sample_losses(leaf, batch).sum(), leaf)
+
+    torch.testing.assert_close(as_in_protocols(), with_one_split())  # also warms up
+    print_ratios(
+        "gradient of resnet18 on 32 images",
+        {"one split": with_one_split, "protocols": as_in_protocols},
+    )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=("convex", "networks", "accuracy"))
+    parser.add_argument(
+        "--only", choices=("convex", "networks", "accuracy", "speed", "gradient")
+    )
+    parser.add_argument("--peers", type=int, nargs="+", default=[10, 100])
     parser.add_argument("--fashion-mnist", metavar="FILE")
     asked = parser.parse_args()
     parts = {
         "convex": convex,
         "networks": networks,
         "accuracy": partial(accuracy, asked.fashion_mnist),
+        "speed": partial(speed, asked.peers),
+        "gradient": gradient,
     }
     for name in [asked.only] if asked.only else parts:
         parts[name]()
