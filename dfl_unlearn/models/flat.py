@@ -773,6 +773,8 @@ class FlatModel:
             w = torch.ones_like(losses) if weights is None else weights.to(losses)
             total = w.sum()
             mean = (w * losses).sum() / torch.where(total > 0, total, 1.0)
+        if not self.l2:
+            return mean
         return mean + self.l2 / 2 * params[: self.num_parameters].square().sum()
 
     def named_losses(

@@ -21,12 +21,13 @@ The constants were chosen on digits, MNIST and Fashion-MNIST; see ``docs/newton.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.errors import SolverDivergedError
 from dfl_unlearn.models.curvature.lbfgs import Spend
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
@@ -98,18 +99,24 @@ def natural_gradient_refit(
     norms: list[float] = []
     while (done := max(len(norms) / steps, work.spent / budget)) < 1:
         batch = objective.batch(generator, rows)
-        loss, gradient = work.gradient(batch, theta, besides=fisher.solve_cost)
+        if model.structure is not None:  # other modules may write to their inputs
+            inputs = as_float_inputs(batch.inputs.to(theta.device), theta.dtype)
+            batch = replace(batch, inputs=inputs)
+        loss, gradient, norm = work.gradient(batch, theta, besides=fisher.solve_cost)
         if len(norms) % _UPDATE_EVERY == 0:
             fisher.update(theta, (batch.inputs, batch.labels), generator)
             work.count("kronecker factors", fisher.floats, fisher.update_cost)
-        norms.append(float(gradient.norm()))
+        norms.append(norm)
         pull = _PULL * damping if done < 0.5 and loss <= tolerated else 0.0
-        rate, away = _RATE * min(1.0, 2 * (1 - done)), theta - origin
-        gradient += pull * away
+        rate = _RATE * min(1.0, 2 * (1 - done))
+        if pull:
+            away = theta - origin
+            gradient += pull * away
         move = -rate * fisher.solve(gradient, model.l2 + damping + pull)
         predicted = -(1 - rate / 2) * float(gradient @ move)
         gained = loss - work.loss(batch, theta + move)
-        gained -= pull * float(move @ (away + move / 2))
+        if pull:
+            gained -= pull * float(move @ (away + move / 2))
         least = _LEAST_DAMPING if done < 0.5 else damping
         damping = max(least, _update_damping(damping, gained, predicted))
         velocity = _MOMENTUM * velocity + move if gained > 0 else 0 * velocity
@@ -150,15 +157,17 @@ class _MeteredEvaluator:
 
     def gradient(
         self, batch: Objective, theta: Tensor, *, besides: int
-    ) -> tuple[float, Tensor]:
+    ) -> tuple[float, Tensor, float]:
+        """Return the loss, its gradient and the gradient's norm."""
         self.count("gradient", len(theta) + 1, batch.rows + besides)
         leaf = theta.detach().requires_grad_()
         loss = batch.model.loss(leaf, batch)
         (gradient,) = torch.autograd.grad(loss, leaf)
-        if not gradient.isfinite().all():
+        norm = float(gradient.norm())
+        if not (math.isfinite(norm) or gradient.isfinite().all()):
             raise SolverDivergedError(
                 "model: must have finite gradients between its initial and trained "
                 f"weights, got non-finite ones at a loss of {loss.item():g}; scale "
                 "the inputs, or use the protocol 'retrain'"
             )
-        return loss.item(), gradient
+        return loss.item(), gradient, norm

@@ -91,7 +91,7 @@ class RunningFisher:
         result = vector / (self._diagonal + damping)
         for layer, (a, g) in self._factors.items():
             turned = g.rotate(a.rotate(layer.matrix(vector)).T)
-            turned /= torch.outer(a.values, g.values) + damping
+            turned /= torch.outer(a.values, g.values).add_(damping)
             layer.write_matrix_(
                 a.rotate(g.rotate(turned, back=True).T, back=True), result
             )
@@ -124,6 +124,8 @@ class _BlockDiagonalFactor:
 
     def rotate(self, rows: Tensor, *, back: bool = False) -> Tensor:
         """Rotate rows into the eigenbasis, or ``back`` from it."""
+        if len(self._bases) == 1:
+            return rows @ (self._bases[0].T if back else self._bases[0])
         pairs = zip(rows.tensor_split(len(self._bases), 1), self._bases, strict=True)
         return torch.cat([part @ (u.T if back else u) for part, u in pairs], dim=1)
 
