@@ -33,7 +33,9 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
+from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.batch_gradients import BatchGradients
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     certify_gaussian,
     owner_ledger_names,
@@ -158,8 +160,8 @@ class ProtocolContext:
     def local(self, peer: int | str) -> Iterator[LocalPeer]:
         """Yield a peer's ``module`` and ``batches``; it then keeps the changed model.
 
-        That includes running statistics. In the block, dropout and torch's other random
-        numbers follow from the run's seed.
+        That includes running statistics. Module and batches are on the run's device. In
+        the block, dropout and torch's other random numbers follow from the run's seed.
         """
         self._require("local")
 
@@ -174,12 +176,11 @@ class ProtocolContext:
         index, state = self._run.topology.member(peer), self.state
         self._visits += 1
         rng = self.rng.child(f"local:{self.request.request_id}:{self._visits}")
-        local = LocalPeer(
-            self._run, self.request, index, state.params[index], rng, on_read
-        )
+        params = offloaded(state.params[index])
+        local = LocalPeer(self._run, self.request, index, params, rng, on_read)
         self._is_local = True
         try:
-            with use_as_global_rng(rng.torch("dropout"), state.params.device):
+            with use_as_global_rng(rng.torch("dropout"), params.device):
                 yield local
         finally:
             self._is_local = False
@@ -188,6 +189,13 @@ class ProtocolContext:
         if not model.equal(state.params[index]):
             self._state = PeerState(params=state.params.clone(), round=state.round)
             self._state.params[index] = model
+
+    def gradients(self, *, exact: bool = False) -> BatchGradients:
+        """Return flat gradients on samples of ``run``; count them with ``compute``.
+
+        They use training's precision, kernels and device, or if ``exact`` float64.
+        """
+        return BatchGradients(self.run, exact=exact)
 
     def train(self, rounds: int, learning_rate: Rate = "restart") -> None:
         """Train on the retain set with the run's trainer; see ``FineTune``."""
