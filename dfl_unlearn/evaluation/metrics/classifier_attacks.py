@@ -14,6 +14,7 @@ is unlearned, the test samples are those of the other classes (as in Dt).
 
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
@@ -25,6 +26,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.attack_cache import Floats, fitted_attacks
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import (
@@ -52,8 +54,6 @@ REPEATS = 2
 """Cross-validation repeats; ``logistic_attack_auc`` defaults to the paper's 10."""
 UNDERSAMPLINGS = 5
 """Non-member subsamples; ``logistic_attack_auc`` defaults to the paper's 100."""
-
-Floats = NDArray[np.float64]
 
 
 @metrics.register("mia-entropy")
@@ -235,10 +235,14 @@ def _logistic_attack_auc_per_peer(
     rows: MatchedSamples, members: Floats, others: Floats
 ) -> Tensor:
     """Return the AUC of attack (c) per peer, from features ``(N, k, d)``."""
+    fit = partial(
+        logistic_attack_auc, rows, repeats=REPEATS, undersamplings=UNDERSAMPLINGS
+    )
+    # The subsamples and folds follow from the random stream and the classes.
+    draws = rows.generator(0).bytes(16), rows.others.labels.numpy().tobytes()
+    attack = f"logistic AUC {REPEATS, UNDERSAMPLINGS, FOLDS, rows.times, draws}"
     areas = [
-        logistic_attack_auc(
-            rows, mine, theirs, repeats=REPEATS, undersamplings=UNDERSAMPLINGS
-        )
+        float(fitted_attacks.get(attack, fit, mine, theirs))
         for mine, theirs in zip(members, others, strict=True)
     ]
     return torch.tensor(areas, dtype=torch.float64)
@@ -261,14 +265,18 @@ def _predicted_member_fraction(
         inside = subsample_evenly(inside, len(outside))
     forgotten = view.rows("forget")
     labels = np.repeat([1, 0], [len(inside), len(outside)])
+
+    def fit(members: Floats, others: Floats, queried: Floats) -> float:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # constant features do not converge
+            fitted = classifier().fit(np.concatenate([members, others]), labels)
+        return float(fitted.predict(queried).mean())
+
     shares = []
     for peer in range(view.n):
         x = [
             feature(view.logits(batch, peer), batch.labels.numpy())
             for batch in (inside, outside, forgotten)
         ]
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # constant features do not converge
-            fitted = classifier().fit(np.concatenate(x[:2]), labels)
-        shares.append(float(fitted.predict(x[2]).mean()))
+        shares.append(float(fitted_attacks.get(classifier.__qualname__, fit, *x)))
     return torch.tensor(shares, dtype=torch.float64)
