@@ -16,7 +16,7 @@ the number of steps stays the same with fewer samples.
 """
 
 import warnings
-from typing import Any
+from collections.abc import Callable
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.attack_cache import Floats, fitted_attacks
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.nonmembers import ROWS
@@ -117,18 +118,31 @@ def _nonmember_fractions(view: EvaluationView) -> Tensor:
             state = states[world]
             if state is not None:
                 seen = _representations(view, state.params[peer], forgotten)
-                shares[place, peer] = 1 - float(attack.predict(seen).mean())
+                shares[place, peer] = 1 - float(attack(seen).mean())
     return shares
 
 
 def _fit_membership_classifier(
-    members: NDArray[np.float64],
-    others: NDArray[np.float64],
-    rng: np.random.Generator,
-) -> Any:
-    """Fit a classifier that predicts 1 for members."""
+    members: Floats, others: Floats, rng: np.random.Generator
+) -> Callable[[Floats], NDArray[np.bool_]]:
+    """Return a fitted classifier that predicts True for members."""
+    seed, d = np.array(rng.integers(2**31)), members.shape[1]
+    attack = f"representation {HIDDEN, BATCH, SAMPLES}"
+    flat = fitted_attacks.get(attack, _fit_weights, members, others, seed)
+    ends = np.cumsum([d, d, d * HIDDEN, HIDDEN, HIDDEN])
+    mean, scale, first, last, first_bias, last_bias = np.split(flat, ends)
+
+    def is_member(rows: Floats) -> NDArray[np.bool_]:
+        scaled = (np.asarray_chkfinite(rows) - mean) / scale
+        hidden = scaled @ first.reshape(d, HIDDEN) + first_bias
+        return np.asarray(np.maximum(hidden, 0) @ last + last_bias > 0)
+
+    return is_member
+
+
+def _fit_weights(members: Floats, others: Floats, seed: NDArray[np.int64]) -> Floats:
+    """Return the inputs' mean and scale and the MLP's weights and biases, flat."""
     from sklearn.neural_network import MLPClassifier
-    from sklearn.pipeline import make_pipeline
     from sklearn.preprocessing import StandardScaler
 
     rows = np.concatenate([members, others])
@@ -138,12 +152,14 @@ def _fit_membership_classifier(
         batch_size=min(BATCH, len(rows)),
         learning_rate_init=5e-4,
         max_iter=max(1, round(SAMPLES / len(rows))),
-        random_state=int(rng.integers(2**31)),
+        random_state=int(seed),
     )
-    attack = make_pipeline(StandardScaler(), network)
+    scaler = StandardScaler()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # it stops after a fixed number of epochs
-        return attack.fit(rows, labels)
+        network.fit(scaler.fit_transform(rows), labels)
+    parts = scaler.mean_, scaler.scale_, *network.coefs_, *network.intercepts_
+    return np.concatenate([part.ravel() for part in parts])
 
 
 @torch.no_grad()
