@@ -73,6 +73,9 @@ class TensorBatch:
     def take(self, rows: NDArray[np.int64]) -> "TensorBatch":
         """Return a copy of the samples at these indices."""
         index = torch.from_numpy(rows)
+        if self.inputs.is_contiguous() and index.ndim == 1 and not (rows < 0).any():
+            # The same values and layout, but copied by rows instead of by elements.
+            return TensorBatch(self.inputs.index_select(0, index), self.labels[index])
         return TensorBatch(self.inputs[index], self.labels[index])
 
     @property

@@ -1,7 +1,9 @@
 """The ``Dataset`` class, and built-in datasets that need no download."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import date
 from functools import lru_cache, wraps
@@ -24,7 +26,7 @@ from dfl_unlearn.data.labels import Value, encode_labels
 from dfl_unlearn.data.source_records import Index, SourceRecords
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.registry import E, Registry, field_names
+from dfl_unlearn.registry import ADDED_NAMES, E, Registry, field_names
 from dfl_unlearn.rng import RngTree
 
 _TEST_SHARE = 0.2
@@ -235,6 +237,20 @@ def standardization_assumption(rows: str) -> Assumption:
     )
 
 
+_LAST: ContextVar[dict[str, Dataset] | None] = ContextVar("_LAST", default=None)
+
+
+@contextmanager
+def reusing_datasets() -> Iterator[None]:
+    """Keep the last built-in dataset of this block, in which no file may change."""
+    outer = _LAST.get()
+    token = _LAST.set({} if outer is None else outer)
+    try:
+        yield
+    finally:
+        _LAST.reset(token)
+
+
 class _DatasetRegistry(Registry[Dataset]):
     """Registry that adds the options ``rows`` and ``test_rows`` to its entries."""
 
@@ -251,6 +267,18 @@ class _DatasetRegistry(Registry[Dataset]):
             return super(_DatasetRegistry, self).register(name)(entry)
 
         return file
+
+    def build(self, name: str, /, **fields: Any) -> Dataset:
+        """Return ``get(name)(**fields)``; see ``reusing_datasets``."""
+        last = _LAST.get()
+        plain = all(isinstance(x, str | int | float | None) for x in fields.values())
+        if last is None or not plain or name in ADDED_NAMES:
+            return super().build(name, **fields)
+        key = repr((name, sorted(recipe_options(name, fields).items())))
+        if key not in last:
+            last.clear()
+            last[key] = super().build(name, **fields)
+        return last[key]
 
 
 def _with_subsets(load: E) -> E:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import declared_settings
+from dfl_unlearn.data.datasets import reusing_datasets
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, ProtocolCrashError
@@ -86,6 +87,7 @@ class BenchmarkResult(BenchmarkTable):
         return write_report(self.view, path)
 
 
+@reusing_datasets()
 def benchmark(
     topology: Any = "ring",
     data: Any = "digits",
