@@ -47,6 +47,7 @@ _log = logging.getLogger(__name__)
 FINAL = "state/final.safetensors"
 PERSONAL = "state/personal.safetensors"
 LEDGER = "ledger.jsonl"
+CORRECTIONS = "corrections"
 SKETCH = "state-sketch.json"
 KEPT = "pre-request state kept:"
 NOT_ERASED = (
@@ -223,8 +224,9 @@ def files_derived_from_forget_set(
     """Return the files derived from data that is, or will be, forgotten.
 
     These are checkpoints, the training record and influence traces, plus the final
-    state (``final``) and the states of attempts (``attempts``) outside ``kept``. Paths
-    through a symbolic link are rejected: the run must not remove a link's target.
+    state (``final``) and the states and corrections of attempts (``attempts``) outside
+    ``kept``. Paths through a symbolic link are rejected: the run must not remove a
+    link's target.
     """
     patterns = ["ckpt/**/*", "record/*", "influence/*"]
     if final:
@@ -233,6 +235,7 @@ def files_derived_from_forget_set(
         for name in ("state", "personal", "released-*"):
             patterns.append(f"outcomes/*/{name}.safetensors")
         patterns += ["reference/*/state.safetensors", f"outcomes/*/{SKETCH}"]
+        patterns.append(f"{CORRECTIONS}/*")
     stay = {folder.path(place) for place in kept or ()}
     found = {file for one in patterns for file in folder.root.glob(one)}
     files = (folder.path(f.relative_to(folder.root).as_posix()) for f in found)
