@@ -37,6 +37,7 @@ from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.storage.attempt_folders import same_protocol
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+from dfl_unlearn.unlearning.storage.shared_corrections import sharing_corrections
 
 if TYPE_CHECKING:
     from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
@@ -98,7 +99,7 @@ def try_protocols_on_requests(
         execution: Settings that affect only the speed of retraining.
         tell: Called with a progress message before each stage.
         keep: Whether outcomes are stored in, and loaded from, the run's folder.
-        index: Index of other sweep cases whose retraining may be reused.
+        index: Index of other sweep cases whose retraining or correction is reused.
 
     Returns:
         The outcomes and the rejections.
@@ -144,6 +145,7 @@ def try_protocols_on_requests(
                 with (
                     showing_progress(execution.progress),
                     allowing_cached_references(occasion),
+                    sharing_corrections(folder, index),
                 ):
                     outcome = unlearn(
                         run,

@@ -17,6 +17,7 @@ from dfl_unlearn._core.files.filesystem import open_file
 from dfl_unlearn._core.missing_dependency_errors import require_posix
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn._core.settings_serialization import RELEASE
+from dfl_unlearn.data.datasets import reusing_datasets
 from dfl_unlearn.engine.available_resources import default_worker_count
 from dfl_unlearn.engine.config import check_ray_address
 from dfl_unlearn.errors import DflUnlearnError, ResourceError
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
+@reusing_datasets()
 def run_sweep(
     sweep: Sweep,
     folder: str | Path,
@@ -106,9 +108,9 @@ def run_sweep(
         pages: Whether each case writes the figures and HTML report that the base's
             ``report`` asks for; otherwise none does.
         max_graph_mb: Size limit of a graph file in MB; None means 256.
-        share: Whether a case reuses an identical training or retraining from another
-            case, of this sweep or a sibling one. The results are the same; without it
-            every case measures its own times.
+        share: Whether a case reuses an identical training, retraining or noise-free
+            correction from another case, of this sweep or a sibling one. The results
+            are the same; without it every case measures its own times.
         ray_address: ``host:port`` of the head of a Ray cluster on which the cases run.
             Its nodes need neither the folder nor the data nor the user's modules.
         ray_allow_remote: Permission to send code and data to a cluster; it implies

@@ -36,6 +36,7 @@ from dfl_unlearn.engine.trained_run import HELD_OUT, IMPORTED, TrainedRun
 from dfl_unlearn.errors import MissingInputError, StoreWriteError
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.folder.commit_request import (
+    CORRECTIONS,
     FINAL,
     KEPT,
     LEDGER,
@@ -70,6 +71,7 @@ _DELETED = {
     "record": "the training record",
     "influence": "influence traces",
     "reference": "retrained references",
+    CORRECTIONS: "noise-free corrections",
     "tables": "metric tables",
     "figures": "figures",
     "tensorboard": "TensorBoard events",

@@ -60,6 +60,7 @@ def results(case):
     """The bytes of all that a case computed, claimed and charged."""
     names = ("*.safetensors", "*.csv", "done.json", "certificate.json", "releases.*")
     files = {p.relative_to(case): p.read_bytes() for n in names for p in case.rglob(n)}
+    files = {p: content for p, content in files.items() if p.parts[0] != "corrections"}
     run = load_run(case)
     return files, [each.ledger.head for each in (run, *load_outcomes(run))]
 

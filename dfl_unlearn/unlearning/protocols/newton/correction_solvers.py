@@ -7,6 +7,7 @@ and per diagonal, and once per step all entries of the blocks, factors or full m
 
 import math
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 import torch
@@ -38,7 +39,7 @@ from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
     DIAGONALS,
     NewtonFields,
 )
-from dfl_unlearn.unlearning.protocols.newton.variant_base_class import FLOAT_BYTES
+from dfl_unlearn.unlearning.protocols.newton.solver_costs import SolverCosts
 
 _QUASI_NEWTON_STEPS = 1000
 # Work budget for correcting a neural network: its fraction of retraining's per-sample
@@ -89,25 +90,25 @@ def correct_mean_model(
     *,
     target: float | None,
     measures: bool,
+    costs: SolverCosts | None = None,
 ) -> MeanCorrection:
     """Correct the mean model ``start``, shape ``(P,)``, and log the messages.
 
     ``target`` is the gradient norm to reach, which the last residual may still exceed;
     None takes ``newton_steps`` fixed steps. With ``measures``, the final gradient is
-    all-reduced even under ``assume_stationary``.
+    all-reduced even under ``assume_stationary``. ``costs`` also records what is logged.
     """
     run, name = peers.run, peers.request.request_id
+    costs = costs or SolverCosts(peers)
     # Runs from version 0.1.0 use that version's solver, to reproduce its results.
     quick = protocol.steps_are_open and run.keyed
     if target is not None and protocol.curvature == "exact_cg":
-        sums = _AllReduceCounter(peers, FLOAT_BYTES)
         solve = _quasi_newton_to_target if quick else _newton_cg_to_target
-        return solve(protocol, objective, start, target, sums)
+        return solve(protocol, objective, start, target, costs)
     if quick:
-        sums = _AllReduceCounter(peers, run.state.params.element_size())
         generator = peers.rng.numpy("method", request=f"{name}/refit")
-        return _refit_neural_network(run, objective, start, generator, sums)
-    steps = _NewtonStepper(protocol, peers, objective)
+        return _refit_neural_network(run, objective, start, generator, costs)
+    steps = _NewtonStepper(protocol, costs, objective)
     if target is not None:
         path = descend(
             objective,
@@ -123,26 +124,13 @@ def correct_mean_model(
             protocol, run, objective, start, steps
         )
     summed = int(measures) if protocol.assume_stationary else gradients
-    peers.compute((gradients - summed) * objective.rows)  # these are not communicated
+    costs.compute((gradients - summed) * objective.rows)  # these are not communicated
     for _ in range(summed):
-        _AllReduceCounter(peers, FLOAT_BYTES)("gradient", len(start), objective.rows)
-    peers.count(solver_iterations=steps.solver_iterations)
+        costs.all_reduce("gradient", len(start), objective.rows)
+    costs.iterations(steps.solver_iterations)
     return MeanCorrection(
         theta=theta, residuals=norms, solver_residuals=tuple(steps.solver_residuals)
     )
-
-
-@dataclass
-class _AllReduceCounter:
-    """Log all-reduces and count the work that precedes them."""
-
-    peers: ProtocolContext
-    number_bytes: int
-
-    def __call__(self, kind: str, floats: int, gradients: int, hvps: int = 0) -> None:
-        self.peers.compute(gradients, hvps=hvps)
-        root = self.peers.request.requester
-        self.peers.transport.all_reduce(kind, self.number_bytes * floats, root)
 
 
 def _newton_cg_to_target(
@@ -150,7 +138,7 @@ def _newton_cg_to_target(
     objective: Objective,
     start: Tensor,
     target: float,
-    sums: _AllReduceCounter,
+    costs: SolverCosts,
 ) -> MeanCorrection:
     """Reach the target by Newton steps, each solved by conjugate gradients."""
     path = newton_minimize(
@@ -162,10 +150,10 @@ def _newton_cg_to_target(
         damping=protocol.damping,
     )
     for _ in range(path.gradients):
-        sums("gradient", len(start), objective.rows)
+        costs.all_reduce("gradient", len(start), objective.rows)
     for _ in range(path.solver_iterations):
-        sums("curvature product", len(start), 0, hvps=objective.rows)
-    sums.peers.count(solver_iterations=path.solver_iterations)
+        costs.all_reduce("curvature product", len(start), 0, hvps=objective.rows)
+    costs.iterations(path.solver_iterations)
     return MeanCorrection(
         theta=path.theta,
         residuals=path.residuals,
@@ -178,15 +166,19 @@ def _quasi_newton_to_target(
     objective: Objective,
     start: Tensor,
     target: float,
-    sums: _AllReduceCounter,
+    costs: SolverCosts,
 ) -> MeanCorrection:
     """Reach the target by quasi-Newton steps, finishing with Newton if needed."""
     theta, norms = quasi_newton_minimize(
-        objective, start, target=target, most_steps=_QUASI_NEWTON_STEPS, spend=sums
+        objective,
+        start,
+        target=target,
+        most_steps=_QUASI_NEWTON_STEPS,
+        spend=costs.all_reduce,
     )
     if norms[-1] <= target:
         return MeanCorrection(theta=theta, residuals=norms)
-    rest = _newton_cg_to_target(protocol, objective, theta, target, sums)
+    rest = _newton_cg_to_target(protocol, objective, theta, target, costs)
     return replace(rest, residuals=norms[:-1] + rest.residuals)
 
 
@@ -195,11 +187,11 @@ def _refit_neural_network(
     objective: Objective,
     start: Tensor,
     generator: np.random.Generator,
-    sums: _AllReduceCounter,
+    costs: SolverCosts,
 ) -> MeanCorrection:
     """Refit a non-strongly-convex model with a fraction of retraining's work."""
     config = run.config
-    retraining = config.rounds * samples_per_round(sums.peers.retain, config)
+    retraining = config.rounds * samples_per_round(costs.peers.retain, config)
     if not run.info.get("sample_gradients"):  # trained elsewhere, at an unknown cost
         retraining = 0
     refit = natural_gradient_refit(
@@ -208,12 +200,12 @@ def _refit_neural_network(
         origin=initial_params(run.model, 0, config, run.rng),
         budget=max(_WORK_SHARE * retraining, _LEAST_WORK) if retraining else math.inf,
         generator=generator,
-        spend=sums,
+        spend=partial(costs.all_reduce, number_bytes=run.state.params.element_size()),
     )
     note = "" if refit.fits else _POOR_FIT.format(*refit.losses)
     with untimed():
         models = torch.stack([start.to(refit.theta), refit.theta])
-        note = _accuracy_drop_note(run.model, models, sums.peers.retain) or note
+        note = _accuracy_drop_note(run.model, models, costs.peers.retain) or note
     return MeanCorrection(
         theta=refit.theta.double(), residuals=refit.residuals, note=note
     )
@@ -270,10 +262,11 @@ class _NewtonStepper:
     """Compute Newton steps for the chosen curvature and count their cost."""
 
     def __init__(
-        self, protocol: NewtonFields, peers: ProtocolContext, objective: Objective
+        self, protocol: NewtonFields, costs: SolverCosts, objective: Objective
     ) -> None:
         """Store the inputs shared by all steps."""
-        self._protocol, self._peers, self._objective = protocol, peers, objective
+        self._protocol, self._costs, self._objective = protocol, costs, objective
+        peers = costs.peers
         self._run, self._request, self._rng = peers.run, peers.request, peers.rng
         self.solver_residuals: list[float] = []
         self.solver_iterations = 0
@@ -292,8 +285,7 @@ class _NewtonStepper:
         if how == "local":
             move = self._cg_step(self._scaled_requester_objective(), theta, gradient)
             self.solver_iterations = len(self.solver_residuals)
-            root, (gradients, hvps) = self._request.requester, self._take_work()
-            self._peers.compute({root: gradients}, hvps={root: hvps})
+            self._costs.compute_at_requester(*self._take_work())
             return move
         if how == "lissa":
             return self._lissa(theta, gradient, step)
@@ -408,4 +400,4 @@ class _NewtonStepper:
 
     def _log_all_reduce(self, kind: str, floats: int) -> None:
         """Log an all-reduce of ``floats`` numbers and the work before it."""
-        _AllReduceCounter(self._peers, FLOAT_BYTES)(kind, floats, *self._take_work())
+        self._costs.all_reduce(kind, floats, *self._take_work())

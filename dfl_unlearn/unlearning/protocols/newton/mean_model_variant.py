@@ -47,14 +47,12 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
     check_labels_can_be_sampled,
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
-from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
-    correct_mean_model,
-)
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
     bound_after_one_newton_step,
     infinite_bound,
 )
+from dfl_unlearn.unlearning.protocols.newton.shared_solve import correct_mean_model_once
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     Correction,
     NewtonVariant,
@@ -104,7 +102,7 @@ class MeanModelVariant(NewtonVariant):
         # By strong convexity, |theta - minimizer| <= |grad F-(theta)| / lambda.
         gradient_norm = self.cap_share * protocol.residual_cap * run.model.l2
         target = gradient_norm if aims else None
-        path = correct_mean_model(
+        path = correct_mean_model_once(
             protocol, peers, objective, start, target=target, measures=provable
         )
         mean = Correction(
