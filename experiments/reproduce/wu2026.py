@@ -53,7 +53,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import RefusedError, UnsupportedModelError
+from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.evaluation.evaluate_outcome import World, evaluate
 from dfl_unlearn.experiment.run_unlearning import planned
 from dfl_unlearn.models.zoo import models
@@ -211,7 +211,7 @@ def removed(case: RemovalCase) -> Iterator[dict[str, Any]]:
         for name, protocol in protocols.items():
             try:
                 outcome = unlearn(run, request, protocol, reference=retrained.reference)
-            except (RefusedError, UnsupportedModelError) as error:
+            except RefusedError as error:
                 yield {
                     "request": kind,
                     "method": name,

@@ -118,7 +118,20 @@ def statistics_kind(model: FlatModel) -> Kind:
     if isinstance(model, RidgeHead):
         return "ridge"
     dense = model.convex and model.l2 > 0 and not model.label_columns
-    return "hessian" if dense else "factors"
+    return "hessian" if dense and not why_factors_replace_hessian(model) else "factors"
+
+
+def why_factors_replace_hessian(model: FlatModel) -> str:
+    """Return why a strongly convex model stores Kronecker factors, or ""."""
+    softmax = model.loss_name == "cross-entropy" and model.jacobian_bound is None
+    if not (softmax and model.convex and model.l2 > 0 and model.size > MAX_DENSE):
+        return ""
+    if max(factor_dimensions(model), default=model.size) > MAX_DENSE:
+        return ""
+    return (
+        f"a stored Hessian is limited to {MAX_DENSE:,} parameters, and this model has "
+        f"{model.size:,}"
+    )
 
 
 def match_features(statistics: Statistics, run: TrainedRun) -> bool:

@@ -472,17 +472,64 @@ def test_states_from_elsewhere_are_served():
     )
 
 
+# Softmax regression above the limit for a stored Hessian.
+
+
+@cache
+def wide_softmax(**changes):
+    """Digits with every pixel repeated: 10 x 449 parameters."""
+    digits = PeerData.load("digits", peers=4)
+
+    def widened(batch):
+        return batch.inputs.flatten(1).repeat(1, 7) / 7**0.5, batch.labels
+
+    data = PeerData.from_tensors(
+        [widened(digits.local(i)) for i in range(4)], test=widened(digits.test)
+    )
+    config = converging(digits, "logistic", rounds=100)
+    return simulate("ring", data, "logistic", replace(config, **changes))
+
+
+@pytest.mark.long
+def test_a_large_softmax_takes_the_kronecker_step_and_says_why():
+    run, request = wide_softmax(), ForgetRequest.class_(3)
+    outcome = unlearn(run, request, NAME)
+    certificate, why = outcome.certificate, "4,096 parameters, and this model has 4,490"
+    assert (certificate.status, certificate.epsilon) == ("heuristic", None)
+    assert why in str(certificate)
+    assert why in " ".join(str(outcome).split())
+    target = exact_minimizer(run, run.data.without(outcome.request)).theta
+    before, after = ((x.state.mean() - target).norm() for x in (run, outcome))
+    assert after < 0.7 * before
+    recorded = unlearn(wide_softmax(record=STORED), request, NAME)
+    assert recorded.info["correction_norm"] == outcome.info["correction_norm"]
+    second = unlearn(recorded.as_run(), SAMPLES, NAME)
+    assert (second.certificate.status, second.preparation) == ("heuristic", None)
+
+
+@pytest.mark.long
+def test_a_large_softmax_is_refused_where_only_the_certified_step_will_do():
+    with pytest.raises(UnsupportedModelError, match=r"certified .* 4,490; use newton"):
+        unlearn(wide_softmax(record=STORED), SAMPLES, OneShotNewton(scope="view_joint"))
+
+
+@pytest.mark.parametrize(("inputs", "kind"), [(511, "hessian"), (512, "factors")])
+def test_the_hessian_is_stored_up_to_its_limit(inputs, kind):
+    model = zoo.build("logistic", input_shape=(inputs,), num_classes=8)
+    assert curvature_statistics.statistics_kind(model) == kind
+
+
 # Refusals.
 
 
 def test_what_cannot_be_stored_is_refused_before_training():
-    wide = zoo.build("logistic", input_shape=(6,), num_classes=600)
+    wide = zoo.build("logistic", input_shape=(6,), num_classes=4097)
     own_loss = FlatModel.from_module(nn.Linear(6, 3), nn.MultiMarginLoss())
     tokens = nn.Unflatten(1, (2, 3)), nn.Flatten(0, 1), nn.Linear(3, 3)
     merged = nn.Sequential(*tokens, nn.Unflatten(0, (-1, 2)), nn.Flatten())
     twice = nn.Sequential(*[nn.Linear(6, 6), nn.Tanh()] * 2)
     for model, got in (
-        (wide, "got 4,200"),
+        (wide, "stored Hessian, got 28,679"),
         (own_loss, "got a custom loss"),
         (merged, "the layer '2', whose first dimension"),
         (twice, "called twice"),

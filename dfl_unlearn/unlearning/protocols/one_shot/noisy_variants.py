@@ -20,6 +20,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import (
     Statistics,
     label_sampling_uniforms,
+    why_factors_replace_hessian,
 )
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
@@ -245,7 +246,15 @@ class StoredFactorsVariant(StoredStatisticsVariant):
             step_sizes=_summed_learning_rates(run),
         )
         peers.compute({peers.request.requester: self._factors.work + work})
-        return _correction_without_bound(run, start, move)
+        correction = _correction_without_bound(run, start, move)
+        if why := why_factors_replace_hessian(run.model):
+            note = (
+                f"one-shot-newton took the heuristic Kronecker-factored step: {why}. "
+                "For a guarantee, use newton-fisher, the model ridge-head, or fewer "
+                "features."
+            )
+            return replace(correction, note=note)
+        return correction
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Return an empty string: no distance is bounded."""
@@ -264,7 +273,9 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         ]
 
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Report how many parameters the step leaves unchanged."""
+        """Report why a convex model has no bound, or the unchanged parameters."""
+        if why := why_factors_replace_hessian(run.model):
+            return (f"the step uses Kronecker factors and has no error bound: {why}",)
         layers = kfac_layers(run.model)
         parts = (s for layer in layers for s in (layer.weight, layer.bias) if s)
         if others := run.model.size - sum(segment.size for segment in parts):

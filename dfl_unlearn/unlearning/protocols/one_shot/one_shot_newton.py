@@ -12,8 +12,9 @@ With the defaults, for a strongly convex model (``correct_at_requester``):
 5. Add Gaussian noise that is calibrated to ``residual_cap`` (``state_guarantee``).
 6. Broadcast the result, which all peers adopt.
 
-For a neural network, Kronecker factors replace H, and nothing is proven. For
-``ridge-head`` the step is exact and needs no noise (``subtract_and_solve``).
+For a neural network, or if H is too large to store, Kronecker factors replace H, and
+nothing is proven. For ``ridge-head`` the step is exact and needs no noise
+(``subtract_and_solve``).
 
 It follows the idea of Wu et al., *Certified Unlearning in Decentralized Federated
 Learning* (arXiv 2601.06436): the requester corrects the model and broadcasts the
@@ -33,7 +34,7 @@ from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training import curvature_statistics as stored
 from dfl_unlearn.engine.training.pausable_stopwatch import untimed
-from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
@@ -79,7 +80,8 @@ class OneShotNewton(SupportAttributes):
     - Other strongly convex models: one Newton step and Gaussian noise, ``certified``.
       If the step's error bound exceeds the cap, the solver of ``newton-fisher``
       continues on all retained data, and a note says so.
-    - Neural networks: one Kronecker-factored Fisher step and noise, ``heuristic``.
+    - Neural networks, and softmax regression with more than 4,096 parameters: one
+      Kronecker-factored Fisher step and noise, ``heuristic``.
 
     A run without statistics gets them computed first. Either way their cost is
     ``outcome.preparation``, not part of ``outcome.cost``. See ``docs/one-shot.md``.
@@ -88,12 +90,11 @@ class OneShotNewton(SupportAttributes):
         epsilon: Privacy loss of the release.
         delta: Failure probability of the guarantee.
         scope: ``joint`` covers an observer of all peers' final models. ``view_joint``
-            covers all messages after the request; it needs a single owner, a strongly
-            convex model and stored statistics, and exceeding the cap then raises an
-            error.
+            covers all messages after the request; it needs a single owner and a stored
+            Hessian, and raises an error instead of a heuristic step or the solver.
         residual_cap: Public bound on the distance to the exact minimizer; the noise is
-            calibrated to it. None means 0.0006 / sqrt(l2), at most 0.06, for a convex
-            classifier, and 0.001 for any other model.
+            calibrated to it. None means 0.0006 / sqrt(l2), at most 0.06, for a
+            classifier with a stored Hessian, and 0.001 for any other model.
         noise_mode: ``simulated`` or ``secure``, as in ``NewtonFisher``.
 
     Example:
@@ -146,6 +147,13 @@ class OneShotNewton(SupportAttributes):
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a model without statistics, or one that the scope cannot cover."""
         stored.check_model(model)
+        why = stored.why_factors_replace_hessian(model)
+        if self.supports.noised_only and why:
+            raise UnsupportedModelError(
+                f"scope: must be 'joint' for {model!r}, got 'view_joint', which needs "
+                f"the certified step, but {why}; use newton-fisher or fewer features, "
+                "or leave it out for a heuristic step"
+            )
         if self.supports.noised_only and stored.statistics_kind(model) != "hessian":
             raise UnsupportedRequestError(
                 f"scope: must be 'joint' for {model!r}, got 'view_joint', which is for "
