@@ -1,12 +1,10 @@
 """The ``Dataset`` class, and built-in datasets that need no download."""
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import date
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
@@ -23,6 +21,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.search_path_and_subsets import random_subset_indices
 from dfl_unlearn.data.input_layout import InputLayout
 from dfl_unlearn.data.labels import Value, encode_labels
+from dfl_unlearn.data.reuse import last_result
 from dfl_unlearn.data.source_records import Index, SourceRecords
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import InvalidArgumentError
@@ -237,20 +236,6 @@ def standardization_assumption(rows: str) -> Assumption:
     )
 
 
-_LAST: ContextVar[dict[str, Dataset] | None] = ContextVar("_LAST", default=None)
-
-
-@contextmanager
-def reusing_datasets() -> Iterator[None]:
-    """Keep the last built-in dataset of this block, in which no file may change."""
-    outer = _LAST.get()
-    token = _LAST.set({} if outer is None else outer)
-    try:
-        yield
-    finally:
-        _LAST.reset(token)
-
-
 class _DatasetRegistry(Registry[Dataset]):
     """Registry that adds the options ``rows`` and ``test_rows`` to its entries."""
 
@@ -269,16 +254,13 @@ class _DatasetRegistry(Registry[Dataset]):
         return file
 
     def build(self, name: str, /, **fields: Any) -> Dataset:
-        """Return ``get(name)(**fields)``; see ``reusing_datasets``."""
-        last = _LAST.get()
+        """Return ``get(name)(**fields)``; see ``reusing_data``."""
+        load = partial(super().build, name, **fields)
         plain = all(isinstance(x, str | int | float | None) for x in fields.values())
-        if last is None or not plain or name in ADDED_NAMES:
-            return super().build(name, **fields)
-        key = repr((name, sorted(recipe_options(name, fields).items())))
-        if key not in last:
-            last.clear()
-            last[key] = super().build(name, **fields)
-        return last[key]
+        if not plain or name in ADDED_NAMES:
+            return load()
+        options = repr(sorted(recipe_options(name, fields).items()))
+        return last_result("dataset", (name, options), load)
 
 
 def _with_subsets(load: E) -> E:

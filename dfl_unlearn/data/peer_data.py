@@ -48,6 +48,7 @@ from dfl_unlearn.data.peer_splits import (
     partition_dataset,
     split_test_set_by_peer,
 )
+from dfl_unlearn.data.reuse import last_result, tensor_identity
 from dfl_unlearn.data.source_records import ELSEWHERE, SourceRecords, Texts
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import (
@@ -839,9 +840,17 @@ class PeerData:
 
     def fingerprint(self) -> str:
         """Return a SHA-256 of the samples, their ids and masks, and the extractor."""
-        digest = sha256(b"dfl-unlearn/peer-data/1")
+
+        def extended(digest: Any, array: NDArray[Any]) -> Any:
+            digest.update(f"|{array.dtype.str}{array.shape}|".encode())
+            digest.update(np.ascontiguousarray(array).data)
+            return digest
+
+        inputs, start = self.store.inputs, sha256(b"dfl-unlearn/peer-data/1")
+        digest = last_result(
+            "digest", tensor_identity(inputs), lambda: extended(start, inputs.numpy())
+        ).copy()
         arrays = [
-            self.store.inputs.numpy(),
             self.store.labels.numpy(),
             self.offsets,
             ~self.keep,
@@ -852,8 +861,7 @@ class PeerData:
         for batch in self.own_tests or ():
             arrays += [batch.inputs.numpy(), batch.labels.numpy()]
         for array in arrays:
-            digest.update(f"|{array.dtype.str}{array.shape}|".encode())
-            digest.update(np.ascontiguousarray(array).data)
+            extended(digest, array)
         if self.extractor is not None:  # its assumption is part of the identity
             known = self.extractor
             digest.update(f"|{known.value}|{known.source}|{known.state}".encode())
@@ -861,7 +869,7 @@ class PeerData:
             digest.update(f"|{self.layout}|".encode())
         if (ids := self.ids) is not None:
             digest.update(json.dumps(ids[self.keep].tolist()).encode())
-        return digest.hexdigest()
+        return str(digest.hexdigest())
 
     def check_peer(self, peer: int) -> None:
         """Check that an index refers to a peer.

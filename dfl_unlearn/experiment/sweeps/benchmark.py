@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import declared_settings
-from dfl_unlearn.data.datasets import reusing_datasets
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, ProtocolCrashError
 from dfl_unlearn.experiment import (
@@ -87,7 +87,7 @@ class BenchmarkResult(BenchmarkTable):
         return write_report(self.view, path)
 
 
-@reusing_datasets()
+@reusing_data()
 def benchmark(
     topology: Any = "ring",
     data: Any = "digits",

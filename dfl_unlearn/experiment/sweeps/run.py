@@ -17,7 +17,7 @@ from dfl_unlearn._core.files.filesystem import open_file
 from dfl_unlearn._core.missing_dependency_errors import require_posix
 from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn._core.settings_serialization import RELEASE
-from dfl_unlearn.data.datasets import reusing_datasets
+from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.available_resources import default_worker_count
 from dfl_unlearn.engine.config import check_ray_address
 from dfl_unlearn.errors import DflUnlearnError, ResourceError
@@ -71,7 +71,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-@reusing_datasets()
+@reusing_data()
 def run_sweep(
     sweep: Sweep,
     folder: str | Path,

@@ -17,6 +17,7 @@ from dfl_unlearn._core.files.deferred_flush import (
     quarantine_folder,
 )
 from dfl_unlearn._core.files.filesystem import folder_entries
+from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.errors import ConfigMismatchError, InputFileError
 from dfl_unlearn.experiment import (
@@ -40,6 +41,7 @@ FORMAT = 1
 _BEFORE = {"lock", "log.jsonl", "config.toml"}
 
 
+@reusing_data()
 def run_case(
     place: str | Path,
     config: Experiment | Mapping[str, Any],

@@ -9,8 +9,9 @@ import pytest
 from file_faults import watched
 from sweep_base import forgetting
 
-from dfl_unlearn import NewtonFisher, load_run, unlearn
-from dfl_unlearn.data.datasets import datasets, reusing_datasets
+from dfl_unlearn import ForgetRequest, NewtonFisher, PeerData, load_run, unlearn
+from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.training.pausable_stopwatch import add_cached_work_seconds
 from dfl_unlearn.experiment.sweeps import Sweep, failed_cases, run_sweep
 from dfl_unlearn.reporting.results.sweep_view import SweepView
@@ -224,8 +225,19 @@ def test_a_dataset_is_read_once_in_a_block_and_again_after_it(tmp_path):
         dataset = datasets.build("arrays", file=str(tmp_path / "x.npz"))
         return float(dataset.train.inputs[0, 0])
 
-    with reusing_datasets():
+    with reusing_data():
         assert (load(1), load(2)) == (1, 1)
         assert len(datasets.build("digits", rows=5).train) == 5
         assert len(datasets.build("digits", rows=6).train) == 6
     assert load(3) == 3
+
+
+def test_fingerprints_are_the_same_in_a_block_and_follow_changes():
+    one, other = (PeerData.load("digits", peers=4, seed=seed) for seed in (0, 1))
+    datas = one, one, one.without(ForgetRequest.whole_peer(1).resolve(one)), other, one
+    expected = [data.fingerprint() for data in datas]
+    with reusing_data():
+        assert [data.fingerprint() for data in datas] == expected
+        one.store.inputs[0] += 1
+        changed = one.fingerprint()
+    assert changed == one.fingerprint() != expected[0]

@@ -1,0 +1,47 @@
+"""Reuse of the last dataset and digest while a sweep plans and runs its cases."""
+
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+T = TypeVar("T")
+
+_LAST: ContextVar[dict[str, tuple[object, Any]] | None] = ContextVar(
+    "_LAST", default=None
+)
+
+
+@contextmanager
+def reusing_data() -> Iterator[None]:
+    """Enable ``last_result`` for a block in which files and samples do not change."""
+    outer = _LAST.get()
+    token = _LAST.set({} if outer is None else outer)
+    try:
+        yield
+    finally:
+        _LAST.reset(token)
+
+
+def last_result(kind: str, key: object, compute: Callable[[], T]) -> T:
+    """Return ``compute()``, or the block's last result of this kind if keys agree."""
+    last = _LAST.get()
+    if last is None:
+        return compute()
+    if kind not in last or last[kind][0] != key:
+        last.pop(kind, None)  # frees its memory first
+        last[kind] = key, compute()
+    result: T = last[kind][1]
+    return result
+
+
+def tensor_identity(tensor: Tensor) -> object:
+    """Return a key that is equal only for this tensor, until PyTorch modifies it."""
+    if tensor.is_inference():  # it does not count its modifications
+        return object()
+    # The key keeps the reference alive, so no other tensor can get one with this id.
+    reference = weakref.ref(tensor)
+    return id(reference), tensor._version, reference
