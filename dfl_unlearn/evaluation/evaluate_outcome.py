@@ -125,6 +125,10 @@ class Cache:
                 self._common.add(key)
         return value
 
+    def common(self) -> dict[tuple[object, ...], Tensor]:
+        """Return the entries that are the same for every protocol."""
+        return {key: kept for key, kept in self._kept.items() if key in self._common}
+
     def keep_common(self) -> None:
         """Drop the protocol-dependent entries before evaluating the next protocol."""
         for key in self._kept.keys() - self._common:
@@ -602,18 +606,19 @@ def evaluate_outcomes(
     metrics: str | Sequence[str] = "default",
     *,
     optional: Sequence[str] = (),
+    cache: Cache | None = None,
 ) -> list[ResultsTable]:
     """Return the result of ``evaluate`` for each outcome.
 
     Consecutive outcomes with the same run, request and reference share the evaluation
-    of the original and retrained models.
+    of the original and retrained models. ``cache`` is that of the first outcome.
     """
-    tables, cache, last, outcomes = [], Cache(), None, list(outcomes)
+    tables, cache, last, outcomes = [], cache or Cache(), None, list(outcomes)
     with phase("evaluating", len(outcomes), unit="protocols") as progress:
         for outcome in outcomes:
             if last is not None and _share_run_and_request(last, outcome):
                 cache.keep_common()
-            else:
+            elif last is not None:
                 cache = Cache()
             view, last = replace(EvaluationView.of(outcome), cache=cache), outcome
             tables.append(_evaluate_view(view, metrics, WORLDS, None, optional))
