@@ -25,7 +25,6 @@ from dfl_unlearn.errors import (
     InputFileError,
     RefusedError,
 )
-from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.experiment.build_components import (
     build_parts,
@@ -45,6 +44,7 @@ from dfl_unlearn.experiment.run_unlearning import (
     try_protocols_on_requests,
     write_results,
 )
+from dfl_unlearn.experiment.shared_evaluation import evaluate_case
 from dfl_unlearn.reporting.tensorboard import TensorBoard, check_installed
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest, read_topology_data_model
@@ -248,9 +248,7 @@ def _run_missing_stages(
             tell=tell,
             index=index,
         )
-    tables = evaluate_outcomes(
-        outcomes, experiment.evaluation.metrics, optional=experiment.evaluation.optional
-    )
+    tables = evaluate_case(experiment, outcomes, folder, index)
     if experiment.report.figures or experiment.report.html:
         tell("writing figures and the HTML report")
     with phase("writing results"):

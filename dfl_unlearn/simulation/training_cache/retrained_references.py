@@ -164,6 +164,12 @@ def write_reference(
     return at
 
 
+def training_key_of(reference: TrainedRun) -> str | None:
+    """Return the key under which a retrained run is shared, if it has one."""
+    key: str | None = reference.info.get(_KEY)
+    return key
+
+
 def _retraining_key(run: TrainedRun, data: PeerData) -> str | None:
     """Return the training key of retraining, or None if caching does not apply."""
     occasion = _OCCASION.get()

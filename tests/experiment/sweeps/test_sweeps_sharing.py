@@ -14,6 +14,9 @@ from sweep_base import forgetting
 
 from dfl_unlearn import compare, load_run, resume, unlearn
 from dfl_unlearn.engine.config import trainers
+from dfl_unlearn.evaluation import evaluate_outcome
+from dfl_unlearn.evaluation.metrics import measures, metrics
+from dfl_unlearn.experiment import shared_evaluation
 from dfl_unlearn.experiment.sweeps import Sweep, failed_cases, run_sweep
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation import resuming, simulator
@@ -60,7 +63,8 @@ def results(case):
     """The bytes of all that a case computed, claimed and charged."""
     names = ("*.safetensors", "*.csv", "done.json", "certificate.json", "releases.*")
     files = {p.relative_to(case): p.read_bytes() for n in names for p in case.rglob(n)}
-    files = {p: content for p, content in files.items() if p.parts[0] != "corrections"}
+    caches = ("corrections", "shared")
+    files = {p: content for p, content in files.items() if p.parent.name not in caches}
     run = load_run(case)
     return files, [each.ledger.head for each in (run, *load_outcomes(run))]
 
@@ -109,6 +113,50 @@ def test_workers_wait_for_the_one_that_trains(tmp_path):
     first, second = swept(tmp_path / "shared", jobs=2)
     assert all((first / name).samefile(second / name) for name in (FINAL, REFERENCE))
     assert results(second) == results(swept(tmp_path / "alone", [2], share=False)[0])
+
+
+@pytest.fixture
+def predicted(monkeypatch):
+    """The worlds whose models have predicted in this process."""
+    worlds, view = set(), evaluate_outcome.EvaluationView
+    predict = view._predictions
+    monkeypatch.setattr(
+        view, "_predictions", lambda *a: worlds.add(a[0].world) or predict(*a)
+    )
+    return worlds
+
+
+def test_the_original_and_retrained_models_are_measured_once(tmp_path, predicted):
+    base = {
+        "evaluation": {"metrics": ["test-accuracy", "mia-loss-auc", "gap"]},
+        "unlearning": [{"use": "newton-fisher"}],
+        "forget": [{"kind": "peer", "peer": 1}, {"kind": "peer", "peer": 2}],
+    }
+    swept(tmp_path / "a", [1], base)
+    assert predicted == {"before", "after", "reference"}
+    predicted.clear()
+    _, case = swept(tmp_path / "a", [1, 2], base)
+    assert predicted == {"after"}
+    assert results(case) == results(swept(tmp_path / "b", [2], base, share=False)[0])
+    commit_outcome(load_outcomes(load_run(case))[0]).erase()
+    assert not list(case.rglob("shared"))
+
+
+def test_a_users_metric_is_shared_within_one_call(tmp_path, monkeypatch):
+    worlds = []
+
+    @measures(common=True)
+    def counted(view):
+        worlds.append(view.world)
+        return torch.zeros(())
+
+    metrics.names()
+    monkeypatch.setattr(metrics, "_entries", {**metrics._entries, "counted": counted})
+    monkeypatch.setattr(shared_evaluation, "ADDED_NAMES", {"counted"})
+    base = {"evaluation": {"metrics": ["counted"]}}
+    for calls, name in enumerate("ab", 1):
+        swept(tmp_path / name, base=base)
+        assert worlds.count("before") == calls
 
 
 def test_releases_of_cases_have_noise_of_their_own(tmp_path):

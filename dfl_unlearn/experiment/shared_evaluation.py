@@ -1,0 +1,104 @@
+"""Metrics of the original and retrained models, measured once for a sweep's cases."""
+
+import json
+from collections.abc import Sequence
+from functools import cache, partial
+from hashlib import sha256
+from importlib.metadata import version
+from itertools import groupby
+
+import torch
+
+from dfl_unlearn.evaluation.evaluate_outcome import Cache, evaluate_outcomes
+from dfl_unlearn.evaluation.metrics import metrics
+from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.experiment.config_files import to_config
+from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import request_to_dict
+from dfl_unlearn.simulation.training_cache.retrained_references import training_key_of
+from dfl_unlearn.simulation.training_cache.shared_results import SharedResults, Solution
+from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
+from dfl_unlearn.unlearning.contracts import Outcome
+
+DIRECTORY = "tables/shared"
+"""Below ``tables``, which ``erase`` deletes."""
+
+_NUMBERS_PER_PEER = 8  # larger cache entries, such as predictions, are not shared
+_MAY_DIFFER = ("name", "unlearning", "execution", "report")
+
+
+def evaluate_case(
+    experiment: Experiment,
+    outcomes: Sequence[Outcome],
+    folder: RunFolder,
+    index: TrainingIndex | None,
+) -> list[ResultsTable]:
+    """Return each outcome's table; with an index, reuse what other cases measured."""
+    asked = experiment.evaluation
+    if index is None:
+        return evaluate_outcomes(outcomes, asked.metrics, optional=asked.optional)
+    shared = SharedResults(folder, DIRECTORY, index)
+    return [
+        table
+        for _, group in groupby(outcomes, lambda outcome: outcome.request.request_id)
+        for table in _evaluate_request(experiment, list(group), shared)
+    ]
+
+
+def _evaluate_request(
+    experiment: Experiment, outcomes: Sequence[Outcome], shared: SharedResults
+) -> list[ResultsTable]:
+    """Evaluate the outcomes of one request."""
+    asked, known, n = experiment.evaluation, Cache(), outcomes[0].run.topology.n
+    evaluate = partial(
+        evaluate_outcomes, metrics=asked.metrics, optional=asked.optional, cache=known
+    )
+    key = _evaluation_key(experiment, outcomes[0], shared.index.occasion)
+    if key is None:
+        return evaluate(outcomes)
+    tables: list[ResultsTable] = []
+
+    def measure() -> Solution:
+        tables.extend(evaluate(outcomes))
+        return {
+            json.dumps(name): values.clone()
+            for name, values in known.common().items()
+            if all(isinstance(part, str | int) for part in name)
+            and values.dtype == torch.float64
+            and values.numel() <= _NUMBERS_PER_PEER * n
+        }, None
+
+    (measured, _), reused = shared.solve_once(key, measure)
+    if not reused:
+        return tables
+    for name, values in measured.items():
+        known.get(tuple(json.loads(name)), values.clone, common=True)
+    return evaluate(outcomes)
+
+
+def _evaluation_key(
+    experiment: Experiment, outcome: Outcome, occasion: str
+) -> str | None:
+    """Return a digest of all but the protocol; None if retraining is not shared.
+
+    The key of retraining covers the samples, the model and the package's source. That
+    of a user's metric is unknown, so it limits sharing to one occasion.
+    """
+    reference = outcome.reference
+    if reference is None or training_key_of(reference) is None or experiment.events:
+        return None
+    facts = [
+        [training_key_of(reference), reference.digest, outcome.run.digest],
+        {k: v for k, v in to_config(experiment).items() if k not in _MAY_DIFFER},
+        request_to_dict(outcome.request),
+        _attack_library() if ADDED_NAMES.isdisjoint(metrics.names()) else occasion,
+    ]
+    text = json.dumps(facts, sort_keys=True, default=repr)
+    return sha256(text.encode()).hexdigest()[:32]
+
+
+@cache
+def _attack_library() -> str:
+    return version("scikit-learn")
