@@ -8,8 +8,12 @@ that digests, all unlearned models and all rows except timings are identical; wi
 three protocols and training to convergence. ``small`` is the sweep of ``sweep.py``,
 with two independent cases per seed.
 
+``one-more`` resumes a benchmark of ``newton-fisher`` with further values of epsilon. It
+divides the CPU time per added value by that of one ``unlearn`` in the same process.
+
     python benchmarks/sweep_cost.py epsilons --seeds 3 --against ../other
     python benchmarks/sweep_cost.py small --seeds 100 --jobs 2 --against ../other
+    python benchmarks/sweep_cost.py one-more --data mnist --peers 10 --turns 3
 """
 
 import argparse
@@ -85,6 +89,51 @@ def measure(args) -> dict:
     }
 
 
+def one_more_epsilon(args) -> None:
+    """Print the median ratio of an added case to a stand-alone ``unlearn``."""
+    import torch
+
+    from dfl_unlearn import (
+        ForgetRequest,
+        NewtonFisher,
+        PeerData,
+        benchmark,
+        simulate,
+        unlearn,
+    )
+
+    def timed(call, *arguments, **options) -> float:
+        began = time.process_time()
+        call(*arguments, **options)
+        return time.process_time() - began
+
+    def sweep(count: int, folder: Path) -> float:
+        return timed(
+            benchmark,
+            data=args.data,
+            request=request,
+            protocols=[NewtonFisher(epsilon=0.5 + k / 4) for k in range(count)],
+            peers=args.peers,
+            rounds=200,
+            folder=folder,
+            progress=False,
+        )
+
+    torch.set_num_threads(1)
+    request, ratios = ForgetRequest.whole_peer(3), []
+    data = PeerData.load(args.data, peers=args.peers)
+    run = simulate("ring", data, "logistic", rounds=200)
+    unlearn(run, request, NewtonFisher())  # warms up
+    with tempfile.TemporaryDirectory() as place:
+        sweep(2, Path(place, "sweep"))
+        for turn in range(1, args.turns + 1):
+            alone = timed(unlearn, run, request, NewtonFisher())
+            each = sweep(2 + turn * args.added, Path(place, "sweep")) / args.added
+            print(f"unlearn {alone:.3f} s, one more epsilon {each:.3f} s", flush=True)
+            ratios.append(each / alone)
+    print(f"one more epsilon against unlearn: {statistics.median(ratios):.2f} of CPU")
+
+
 def measured_in(checkout: Path, jobs: int) -> dict:
     command = [sys.executable, __file__, *sys.argv[1:], f"--jobs={jobs}", "--inside"]
     environment = {**os.environ, "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
@@ -120,7 +169,7 @@ def compared(title: str, above: list[dict], below: list[dict], parts=RESULTS) ->
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("sweep", choices=["epsilons", "small"])
+    parser.add_argument("sweep", choices=["epsilons", "small", "one-more"])
     parser.add_argument("--against", type=Path, help="the root of another checkout")
     parser.add_argument(
         "--other-solvers",
@@ -130,11 +179,17 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--turns", type=int, default=1, help="repetitions per side")
-    parser.add_argument("--peers", type=int, default=8, help="for epsilons")
-    parser.add_argument("--data", default="digits", help="for epsilons")
+    parser.add_argument("--peers", type=int, default=8, help="not for small")
+    parser.add_argument("--data", default="digits", help="not for small")
+    parser.add_argument("--added", type=int, default=1, help="values, for one-more")
     parser.add_argument("--third", default="retrain", help="protocol, for epsilons")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
+    if args.sweep == "one-more":
+        if args.against or args.jobs != 1:
+            parser.error("one-more: must run in this checkout, with one job")
+        one_more_epsilon(args)
+        return 0
     if args.inside:
         print(json.dumps(measure(args)))
         return 0
