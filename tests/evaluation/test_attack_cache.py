@@ -60,7 +60,9 @@ def test_equal_peers_and_shared_models_are_fitted_once(outcomes, monkeypatch):
     from sklearn.linear_model import LogisticRegression
 
     fit, fits = LogisticRegression.fit, []
-    monkeypatch.setattr(LogisticRegression, "fit", lambda *a: fits.append(1) or fit(*a))
+    monkeypatch.setattr(
+        LogisticRegression, "fit", lambda *a, **k: fits.append(1) or fit(*a, **k)
+    )
     fitted_attacks.clear()
     evaluate(outcomes[0], "mia-entropy")
     assert len(fits) == 4 + 1 + 4

@@ -70,7 +70,7 @@ def mia_entropy(view: EvaluationView) -> Tensor:
     def classifier() -> Any:
         from sklearn.linear_model import LogisticRegression
 
-        return LogisticRegression(class_weight="balanced")
+        return LogisticRegression()
 
     def feature(logits: Floats, labels: NDArray[np.int64]) -> Floats:
         return entropy(softmax(logits))[:, None]
@@ -257,26 +257,33 @@ def _predicted_member_fraction(
 ) -> Tensor:
     """Return, per peer, the fraction of the forget set that an attack calls members.
 
-    The attack is fitted to retain samples against test samples.
+    The attack is fitted to retain samples against test samples. With ``equal`` there
+    are at most as many of the former; otherwise both sides have the same total weight.
     """
+    from sklearn import config_context
+
     outside = subsample_evenly(view.test_rows(forgotten=False))
     inside = subsample_evenly(view.rows("retain"))
     if equal:
         inside = subsample_evenly(inside, len(outside))
     forgotten = view.rows("forget")
     labels = np.repeat([1, 0], [len(inside), len(outside)])
+    # As class_weight="balanced", whose checks take a third of the time of a fit.
+    weights = None if equal else (len(labels) / (2 * np.bincount(labels)))[labels]
 
     def fit(members: Floats, others: Floats, queried: Floats) -> float:
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), config_context(skip_parameter_validation=True):
             warnings.simplefilter("ignore")  # constant features do not converge
-            fitted = classifier().fit(np.concatenate([members, others]), labels)
+            fitted = classifier().fit(
+                np.concatenate([members, others]), labels, sample_weight=weights
+            )
         return float(fitted.predict(queried).mean())
 
-    shares = []
+    attack, shares = f"{classifier.__qualname__} {equal}", []
     for peer in range(view.n):
         x = [
             feature(view.logits(batch, peer), batch.labels.numpy())
             for batch in (inside, outside, forgotten)
         ]
-        shares.append(float(fitted_attacks.get(classifier.__qualname__, fit, *x)))
+        shares.append(float(fitted_attacks.get(attack, fit, *x)))
     return torch.tensor(shares, dtype=torch.float64)
