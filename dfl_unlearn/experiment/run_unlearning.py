@@ -28,6 +28,7 @@ from dfl_unlearn.simulation.training_cache.retrained_references import (
     allowing_cached_references,
     retrained_reference,
 )
+from dfl_unlearn.simulation.training_cache.shared_corrections import sharing_corrections
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
 from dfl_unlearn.tracing.save_traces import save_influence
@@ -37,7 +38,6 @@ from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.storage.attempt_folders import same_protocol
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
-from dfl_unlearn.unlearning.storage.shared_corrections import sharing_corrections
 
 if TYPE_CHECKING:
     from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example

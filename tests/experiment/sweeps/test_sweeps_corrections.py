@@ -16,10 +16,10 @@ from dfl_unlearn.engine.training.pausable_stopwatch import add_cached_work_secon
 from dfl_unlearn.experiment.sweeps import Sweep, failed_cases, run_sweep
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.training_cache.shared_corrections import sharing_corrections
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.unlearning.protocols.newton import shared_solve
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
-from dfl_unlearn.unlearning.storage.shared_corrections import sharing_corrections
 
 pytestmark = pytest.mark.long
 

@@ -14,6 +14,7 @@ from torch import Tensor
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
+from dfl_unlearn.simulation.training_cache.shared_corrections import shared_corrections
 from dfl_unlearn.simulation.training_cache.shared_results import Solution
 from dfl_unlearn.simulation.training_cache.training_key import training_key
 from dfl_unlearn.unlearning.context import ProtocolContext
@@ -23,7 +24,6 @@ from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
 )
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.solver_costs import SolverCosts
-from dfl_unlearn.unlearning.storage.shared_corrections import shared_corrections
 
 AFTER_THE_SOLVE = ("epsilon", "delta", "calibration", "recovery_rounds")
 """The only hyperparameters in which cases with the same correction may differ."""
