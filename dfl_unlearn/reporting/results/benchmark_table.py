@@ -50,6 +50,7 @@ from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
+from dfl_unlearn.unlearning.tuned_settings import TUNING_SEED
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -63,7 +64,7 @@ FRAME_METRICS = (
 )
 """The standard columns of the data frame; named ones come before the two costs."""
 _MOST_REASONS = 20
-_CURVES = ("test-accuracy", "forget-accuracy", "attack-success")
+CURVES = ("test-accuracy", "forget-accuracy", "attack-success")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,17 +148,13 @@ class BenchmarkTable(ExportableTable):
                 with reraise_as_corruption(trial.case.folder):
                     curve = RecoveryCurve.from_json(trial.record["recovery"])
                 front = block.title, *block.setting.values(), trial.method
-                series = (
-                    curve.test_accuracy,
-                    curve.forget_accuracy,
-                    curve.attack_success,
-                )
+                series = (getattr(curve, name.replace("-", "_")) for name in CURVES)
                 records += [
                     (*front, trial.case.seed, trial.request_id, *point)
                     for point in zip(curve.rounds, *series, strict=True)
                 ]
         axes = self.blocks[0].setting if self.blocks else ["request"]
-        names = ["setting", *axes, "method", "seed", "request_id", "round", *_CURVES]
+        names = ["setting", *axes, "method", "seed", "request_id", "round", *CURVES]
         return pd.DataFrame(records, columns=names)
 
     def to_csv(self, path: str | Path) -> Path:
@@ -348,6 +345,7 @@ def _notes(blocks: Sequence[Block]) -> Iterator[str]:
     prepared: dict[str, list[Cost]] = {}
     for block in blocks:
         for trial in block.trials:
+            yield from (n for n in trial.case.notes if n.startswith(TUNING_SEED))
             if spent := trial.record.get("preparation"):
                 with reraise_as_corruption(trial.case.folder):
                     prepared.setdefault(trial.method, []).append(Cost(**spent))
