@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import date
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
@@ -21,10 +21,11 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.search_path_and_subsets import random_subset_indices
 from dfl_unlearn.data.input_layout import InputLayout
 from dfl_unlearn.data.labels import Value, encode_labels
+from dfl_unlearn.data.reuse import last_result
 from dfl_unlearn.data.source_records import Index, SourceRecords
 from dfl_unlearn.data.table_preprocessing import TablePreprocessing
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.registry import E, Registry, field_names
+from dfl_unlearn.registry import ADDED_NAMES, E, Registry, field_names
 from dfl_unlearn.rng import RngTree
 
 _TEST_SHARE = 0.2
@@ -251,6 +252,15 @@ class _DatasetRegistry(Registry[Dataset]):
             return super(_DatasetRegistry, self).register(name)(entry)
 
         return file
+
+    def build(self, name: str, /, **fields: Any) -> Dataset:
+        """Return ``get(name)(**fields)``; see ``reusing_data``."""
+        load = partial(super().build, name, **fields)
+        plain = all(isinstance(x, str | int | float | None) for x in fields.values())
+        if not plain or name in ADDED_NAMES:
+            return load()
+        options = repr(sorted(recipe_options(name, fields).items()))
+        return last_result("dataset", (name, options), load)
 
 
 def _with_subsets(load: E) -> E:

@@ -28,6 +28,7 @@ from dfl_unlearn.simulation.training_cache.retrained_references import (
     allowing_cached_references,
     retrained_reference,
 )
+from dfl_unlearn.simulation.training_cache.shared_corrections import sharing_corrections
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
 from dfl_unlearn.tracing.save_traces import save_influence
@@ -98,7 +99,7 @@ def try_protocols_on_requests(
         execution: Settings that affect only the speed of retraining.
         tell: Called with a progress message before each stage.
         keep: Whether outcomes are stored in, and loaded from, the run's folder.
-        index: Index of other sweep cases whose retraining may be reused.
+        index: Index of other sweep cases whose retraining or correction is reused.
 
     Returns:
         The outcomes and the rejections.
@@ -144,6 +145,7 @@ def try_protocols_on_requests(
                 with (
                     showing_progress(execution.progress),
                     allowing_cached_references(occasion),
+                    sharing_corrections(folder, index),
                 ):
                     outcome = unlearn(
                         run,

@@ -14,6 +14,7 @@ is unlearned, the test samples are those of the other classes (as in Dt).
 
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
@@ -25,6 +26,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.attack_cache import Floats, fitted_attacks
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import (
@@ -53,8 +55,6 @@ REPEATS = 2
 UNDERSAMPLINGS = 5
 """Non-member subsamples; ``logistic_attack_auc`` defaults to the paper's 100."""
 
-Floats = NDArray[np.float64]
-
 
 @metrics.register("mia-entropy")
 @measures(set="forget", default=False)
@@ -70,7 +70,7 @@ def mia_entropy(view: EvaluationView) -> Tensor:
     def classifier() -> Any:
         from sklearn.linear_model import LogisticRegression
 
-        return LogisticRegression(class_weight="balanced")
+        return LogisticRegression()
 
     def feature(logits: Floats, labels: NDArray[np.int64]) -> Floats:
         return entropy(softmax(logits))[:, None]
@@ -235,10 +235,14 @@ def _logistic_attack_auc_per_peer(
     rows: MatchedSamples, members: Floats, others: Floats
 ) -> Tensor:
     """Return the AUC of attack (c) per peer, from features ``(N, k, d)``."""
+    fit = partial(
+        logistic_attack_auc, rows, repeats=REPEATS, undersamplings=UNDERSAMPLINGS
+    )
+    # The subsamples and folds follow from the random stream and the classes.
+    draws = rows.generator(0).bytes(16), rows.others.labels.numpy().tobytes()
+    attack = f"logistic AUC {REPEATS, UNDERSAMPLINGS, FOLDS, rows.times, draws}"
     areas = [
-        logistic_attack_auc(
-            rows, mine, theirs, repeats=REPEATS, undersamplings=UNDERSAMPLINGS
-        )
+        float(fitted_attacks.get(attack, fit, mine, theirs))
         for mine, theirs in zip(members, others, strict=True)
     ]
     return torch.tensor(areas, dtype=torch.float64)
@@ -253,22 +257,33 @@ def _predicted_member_fraction(
 ) -> Tensor:
     """Return, per peer, the fraction of the forget set that an attack calls members.
 
-    The attack is fitted to retain samples against test samples.
+    The attack is fitted to retain samples against test samples. With ``equal`` there
+    are at most as many of the former; otherwise both sides have the same total weight.
     """
+    from sklearn import config_context
+
     outside = subsample_evenly(view.test_rows(forgotten=False))
     inside = subsample_evenly(view.rows("retain"))
     if equal:
         inside = subsample_evenly(inside, len(outside))
     forgotten = view.rows("forget")
     labels = np.repeat([1, 0], [len(inside), len(outside)])
-    shares = []
+    # As class_weight="balanced", whose checks take a third of the time of a fit.
+    weights = None if equal else (len(labels) / (2 * np.bincount(labels)))[labels]
+
+    def fit(members: Floats, others: Floats, queried: Floats) -> float:
+        with warnings.catch_warnings(), config_context(skip_parameter_validation=True):
+            warnings.simplefilter("ignore")  # constant features do not converge
+            fitted = classifier().fit(
+                np.concatenate([members, others]), labels, sample_weight=weights
+            )
+        return float(fitted.predict(queried).mean())
+
+    attack, shares = f"{classifier.__qualname__} {equal}", []
     for peer in range(view.n):
         x = [
             feature(view.logits(batch, peer), batch.labels.numpy())
             for batch in (inside, outside, forgotten)
         ]
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # constant features do not converge
-            fitted = classifier().fit(np.concatenate(x[:2]), labels)
-        shares.append(float(fitted.predict(x[2]).mean()))
+        shares.append(float(fitted_attacks.get(attack, fit, *x)))
     return torch.tensor(shares, dtype=torch.float64)
