@@ -35,10 +35,11 @@ class FeatureOptions:
             modules of a sentence encoder. False only resizes, crops and normalizes
             images, and pools tokens in one of four ways. None is False where that gives
             the same result up to rounding and the features' norm, and otherwise True.
-        width: Number of ``random`` features; None is 512.
+        width: Number of random features; None is 512, or 2,304 for ``random-conv``,
+            which rounds it down to a multiple of 18.
         scale: Length scale of ``random`` features. None is a third of the public bound
             on the input norm, or without one the square root of the input dimension.
-        seed: Seed of ``random`` features; None is 0.
+        seed: Seed of ``random`` and ``random-conv``; None is 0.
         saw: The data that the weights were trained on. ``older_data``: the weights were
             published before the peers' samples were created; this is checked, and
             guarantees are certified. ``other_data``: you state that none of the samples
