@@ -19,6 +19,7 @@ class FittedTransform:
         mean: The mean of the public samples' features ``(K,)``, or None.
         directions: Their whitening matrix ``(K, whiten)``, or None.
         cache_key: Key of the ``FeatureCache`` that may hold the features, or None.
+        ridge_l2: The extractor's default for ``l2`` of ``ridge-head``, or None.
     """
 
     source: str = ""
@@ -26,6 +27,7 @@ class FittedTransform:
     mean: Tensor | None = field(default=None, repr=False)
     directions: Tensor | None = field(default=None, repr=False)
     cache_key: str | None = None
+    ridge_l2: float | None = None
 
 
 def inputs_digest(*batches: TensorBatch) -> str:

@@ -464,11 +464,11 @@ class PeerData:
         certificate states the assumption about the extractor's training data.
 
         Args:
-            extractor: ``random``, which needs no download; ``dinov2-small``,
-                ``all-MiniLM-L6-v2`` or any ``owner/model`` of the model hub;
-                ``timm/model``; ``torchvision/model``; a folder with such a model; or a
-                module or function that maps a batch of inputs, or a list of strings, to
-                features.
+            extractor: ``random``, or ``random-conv`` for images, which need no
+                download; ``dinov2-small``, ``all-MiniLM-L6-v2`` or any ``owner/model``
+                of the model hub; ``timm/model``; ``torchvision/model``; a folder with
+                such a model; or a module or function that maps a batch of inputs, or a
+                list of strings, to features.
             public: Inputs that belong to no peer, used for centring and whitening;
                 guarantees are conditional on their being public. None uses the test
                 set, unless it may belong to the peers.

@@ -33,6 +33,7 @@ from dfl_unlearn.experiment.joins_and_requests import check_events
 from dfl_unlearn.experiment.schema import TopologySection
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.ridge import extractor_defaults
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.registry import ADDED_NAMES
 from dfl_unlearn.topology.generators import topologies
@@ -81,7 +82,10 @@ def build_parts(
             experiment.model.use,
             input_shape=tuple(data.store.inputs.shape[1:]),
             num_classes=data.num_classes,
-            **experiment.model.fields,
+            **{
+                **extractor_defaults(experiment.model.use, data),
+                **experiment.model.fields,
+            },
         )
     return topology, data, model
 

@@ -21,6 +21,7 @@ from dfl_unlearn._core.settings_serialization import (
 )
 from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.extractors.interface import FeatureOptions
+from dfl_unlearn.data.extractors.random_features import RIDGE_L2
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.partition import partitions
 from dfl_unlearn.engine.config import trainers
@@ -33,7 +34,13 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment.build_components import build_parts
 from dfl_unlearn.experiment.definition import Experiment
-from dfl_unlearn.experiment.in_memory_inputs import take_references, with_references
+from dfl_unlearn.experiment.in_memory_inputs import (
+    OBJECT,
+    held_or_none,
+    object_key,
+    take_references,
+    with_references,
+)
 from dfl_unlearn.experiment.overrides import override
 from dfl_unlearn.experiment.schema import (
     DataSection,
@@ -45,6 +52,7 @@ from dfl_unlearn.experiment.schema import (
     Section,
     TopologySection,
 )
+from dfl_unlearn.models.ridge import extractor_defaults
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.generators import topologies
@@ -177,7 +185,9 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     experiment = with_references(experiment, references)
     if experiment.model.use == "ridge-head":
         experiment = replace(
-            experiment, training=with_least_squares_trainer(experiment.training)
+            experiment,
+            model=_with_extractor_l2(experiment, table["model"]),
+            training=with_least_squares_trainer(experiment.training),
         )
     return experiment if graph is None else replace(experiment, topology=graph)
 
@@ -191,6 +201,20 @@ def to_config(experiment: Experiment) -> dict[str, Any]:
         scalar=lambda value: str(value) if isinstance(value, Path) else value,
     )
     return {"format": FORMAT, **tables}
+
+
+def _with_extractor_l2(experiment: Experiment, given: object) -> ModelSection:
+    """Return the section of ``ridge-head``; an omitted ``l2`` is the extractor's."""
+    model, data = experiment.model, experiment.data
+    if isinstance(given, Mapping) and "l2" in given:
+        return model
+    defaults = {}
+    if data.features is not None and data.features.use in RIDGE_L2:
+        defaults = {"l2": RIDGE_L2[data.features.use]}
+    elif data.use == OBJECT:
+        held = held_or_none(object_key("data", data.fields["name"]))
+        defaults = extractor_defaults(model.use, held)
+    return replace(model, fields={**model.fields, **defaults})
 
 
 def _seeded(request: Any, seed: Any) -> Any:

@@ -37,6 +37,7 @@ from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.models.modules.unwrapping import unwrap_module
 from dfl_unlearn.models.multi_input import data_for_model, unpacked_layout, unpacking
 from dfl_unlearn.models.multi_label import for_several_labels, inferred_loss
+from dfl_unlearn.models.ridge import extractor_defaults
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
@@ -93,7 +94,10 @@ def as_model(given: FlatModel | str | nn.Module, data: LabelledData) -> FlatMode
     if isinstance(given, str):
         reject_custom_targets(labels, data.num_classes, given)
         given = models.build(
-            given, input_shape=tuple(inputs.shape[1:]), num_classes=data.num_classes
+            given,
+            input_shape=tuple(inputs.shape[1:]),
+            num_classes=data.num_classes,
+            **extractor_defaults(given, data),
         )
         if labels.ndim == 1:
             return given

@@ -45,7 +45,8 @@ def ridge_head(
     Args:
         input_shape: Shape of one input; it is flattened.
         num_classes: 0 for a regression, else >= 2.
-        l2: lambda > 0. Choose it without looking at the peers' samples.
+        l2: lambda > 0. Choose it without looking at the peers' samples. A model
+            that is given by name, without ``l2``, has 1e-6 on ``random-conv`` features.
 
     Returns:
         The model; P = features times classes, or features for a regression.
@@ -63,6 +64,12 @@ def ridge_head(
         )
     loss: KnownLoss | Loss = _one_hot_squared_error if num_classes else "squared-error"
     return RidgeHead(module, loss, l2=l2, zero_start=True)
+
+
+def extractor_defaults(model: str, data: object) -> dict[str, float]:
+    """Return the defaults that the data's extractor supplies for a registered model."""
+    l2 = getattr(getattr(data, "transform", None), "ridge_l2", None)
+    return {"l2": l2} if model == "ridge-head" and l2 is not None else {}
 
 
 def _one_hot_squared_error(outputs: Tensor, labels: Tensor) -> Tensor:

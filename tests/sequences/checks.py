@@ -5,7 +5,7 @@ from collections import Counter
 
 import numpy as np
 from sequences.events import RESTORE, Request
-from sequences.settings import ROWS, dataset, samples
+from sequences.settings import ROWS, dataset_like, samples
 from sequences.worlds import ONE_PEER, World
 
 from dfl_unlearn import ForgetRequest, pairwise_epsilon, simulate
@@ -188,4 +188,6 @@ def named_reference(outcome):
     *peers, test = samples(data.n)
     kept = [data.keep[data.rows(i)] for i in range(data.n)]
     parts = [(x[keep], y[keep]) for (x, y), keep in zip(peers, kept, strict=True)]
-    return simulate(run.topology, dataset([*parts, test]), run.model, run.config)
+    return simulate(
+        run.topology, dataset_like(run, [*parts, test]), run.model, run.config
+    )

@@ -7,7 +7,7 @@ from functools import cache
 from typing import Literal, get_args, get_origin, get_type_hints
 
 from sequences.custom_protocols import CUSTOM
-from sequences.settings import REQUESTS, request_on, samples
+from sequences.settings import REQUESTS, newcomer, request_on
 
 from dfl_unlearn import (
     AtPeer,
@@ -209,7 +209,7 @@ def change_privacy(step, place):
 RESTORE = "restore the first models"
 STEPS = {
     "train": lambda step, place: own_copy(step.run, place).train(2),
-    "join": lambda step, place: own_copy(step.run, place).join(samples(5)[5], [0]),
+    "join": lambda step, place: own_copy(step.run, place).join(newcomer(step.run), [0]),
     "change the rate": change_rate,
     "change the privacy": change_privacy,
     RESTORE: lambda step, place: step.run.replaced(

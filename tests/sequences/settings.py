@@ -33,6 +33,7 @@ class Setting:
     config: dict = field(default_factory=dict)
     model: str = "logistic"
     peers: int = 4
+    images: bool = False
 
 
 SETTINGS = {
@@ -61,6 +62,9 @@ SETTINGS = {
         {"local": LocalSteps(batch_size=3, momentum=0.5)}, model="batch normalization"
     ),
     "class weights": Setting({"local": FULL}, model="class weights"),
+    "random filters": Setting(
+        {"trainer": LeastSquares(), "rounds": 1}, model="ridge-head", images=True
+    ),
 }
 
 
@@ -72,11 +76,30 @@ def samples(peers, changed=()):
     return [(x, np.arange(ROWS) % CLASSES) for x in np.split(inputs, peers + 1)]
 
 
-def dataset(parts):
+def dataset(parts, images=False):
+    """Return the samples, or the ``random-conv`` features of images made from them."""
+    if images:
+        basis = np.random.default_rng(1).uniform(-0.3, 0.3, size=(WIDTH, 25))
+        *peers, test = [((0.5 + x @ basis).reshape(-1, 5, 5), y) for x, y in parts]
+        data = PeerData.from_tensors(peers, test=test, num_classes=CLASSES)
+        return data.with_features("random-conv", width=18, progress=False)
     *peers, test = parts
     return PeerData.from_tensors(
         peers, test=test, num_classes=CLASSES, norm_bound=BOUND
     )
+
+
+def dataset_like(run, parts):
+    return dataset(parts, images=run.data.extractor is not None)
+
+
+def newcomer(run):
+    """Return the samples of a peer that joins, prepared like those of the run."""
+    joining = samples(5)[5]
+    if run.data.extractor is None:
+        return joining
+    batch = dataset_like(run, [joining, samples(4)[4]]).local(0)
+    return batch.inputs, batch.labels
 
 
 def model_of(name):
@@ -99,8 +122,8 @@ def trained(name, changed=()):
     defaults = {"rounds": 4, "dtype": "float64", "evaluate_every": 0, **record}
     return simulate(
         "ring" if setting.peers > 1 else "single",
-        dataset(samples(setting.peers, changed)),
-        model_of(setting.model),
+        dataset(samples(setting.peers, changed), setting.images),
+        setting.model if setting.images else model_of(setting.model),
         SimulationConfig(**defaults | setting.config),
     )
 

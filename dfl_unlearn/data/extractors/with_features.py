@@ -111,6 +111,7 @@ def replace_with_features(
     fitted = replace(
         fitted,
         cache_key=extractor.key,
+        ridge_l2=random_features.RIDGE_L2.get(options.use),
         source=inputs_digest(data.store, data.test, *(data.own_tests or ())),
         result=inputs_digest(store, test, *others[: len(data.own_tests or ())]),
     )
@@ -162,6 +163,8 @@ def _select_extractor(
     if own is not None:
         probe = data.test.inputs if len(data.test) else rows
         return custom_extractor(own, options, probe[:8], texts=data.texts)
+    if options.use == "random-conv":
+        return random_features.conv_extractor(options, rows, texts=data.texts)
     if options.use == "random":
         if data.texts:
             return random_features.ngram_extractor(options, rows)
