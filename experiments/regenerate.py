@@ -125,6 +125,7 @@ JOBS = (
     job("one_shot", "convex=convex.csv", "networks=networks.csv", "one_shot.png"),
     job("pairwise_privacy", "table.csv", "epsilon.png"),
     job("poisoned_peer", "table.csv", "reach.png"),
+    job("random_conv", "table.csv"),
     job("reconstruction", "summary.csv"),
     job("reproduce_ahsan2026", "table.csv", script="reproduce/ahsan2026.py"),
     job(
