@@ -130,6 +130,31 @@ def test_a_comparison_is_a_benchmark_with_one_seed(forget):
     assert "cost-simulated-seconds" not in other.to_frame()
 
 
+@both
+def test_latex_marks_the_protocol_closest_to_retraining(table_of, tmp_path):
+    protocols = ["retrain", "negation", FineTune(rounds=30)]
+    result = table_of(protocols, ForgetRequest.class_(4))
+    chosen = ["cost-gradient-evaluations", "retain-accuracy"]
+    names = {"before": "Original", "negation": "NoT & 5%"}
+    lines = result.to_latex(metrics=chosen, names=names).splitlines()
+    head, *rows = (line.split(" & ") for line in lines if " & " in line)
+    assert head[1].endswith(r"gradients $\downarrow$}")
+    assert head[2].endswith(r"$\approx$}")
+    assert [row[0] for row in rows] == [
+        "Original",
+        "retrain",
+        r"NoT \& 5\%",
+        "fine-tune",
+    ]
+    _, retrained, *values = (float(re.search(r"[\d.]+", row[2])[0]) for row in rows)
+    closest = min(values, key=lambda value: abs(value - retrained))
+    assert closest < max(values)
+    assert [row[2] for row in rows if "textbf" in row[2]] == [rf"\textbf{{{closest}}}"]
+    with pytest.raises(InvalidArgumentError, match=r"^names: must be .*'finetune'"):
+        result.to_latex(tmp_path / "t.tex", names={"finetune": "FT"})
+    assert not (tmp_path / "t.tex").exists()
+
+
 def test_a_large_network_is_attacked_only_on_request(monkeypatch):
     monkeypatch.setattr(compare_protocols, "_MOST_ATTACKED", 2)
     result = compared("fine-tune")

@@ -4,14 +4,16 @@ A comparison is a benchmark with one seed and one setting: each cell has one val
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from functools import cached_property
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import format_bytes, format_count, round_up
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import World
+from dfl_unlearn.reporting.results.best_values import best_rows, competes, direction_of
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.seed_summaries import LARGEST, Cell
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
@@ -191,6 +193,17 @@ class Row:
             text = f"{text.removesuffix(' s')} ± {spread}"
         return text + f" ({cell.count}/{cell.total})" * (cell.count < cell.total)
 
+    def printed_value(self, column: Column) -> Decimal | None:
+        """Return a cell's mean as rounded in ``text``; None unless all runs have it."""
+        cell = self.cells.get(column.metric)
+        if cell is None or not math.isfinite(cell.mean):
+            return None
+        if self.reason or cell.count < self.runs:
+            return None
+        text = column.format_number(cell.mean, rounded=cell.std > 0)
+        number, _, unit = text.replace(",", "").partition(" ")
+        return Decimal(number).scaleb({"k": 3, "M": 6, "G": 9}.get(unit[:1], 0))
+
 
 def cost_scores(cost: Cost) -> dict[str, float]:
     """Return the values of the cost columns; NaN for one that was not stored."""
@@ -269,6 +282,7 @@ def text_table(
     *,
     over: str = "",
     metrics: Iterable[str] | None = None,
+    reference: Row | None = None,
 ) -> TextTable:
     """Return the table that is printed and exported.
 
@@ -278,6 +292,7 @@ def text_table(
         notes: Caveats.
         over: What the runs of a row are, e.g. ``3 seeds``; "" for a single run.
         metrics: The columns to keep, by metric name; None keeps all.
+        reference: The retrained model's row, which the only section may leave out.
     """
     rows = [row for _, section in sections for row in section]
     added = (column for column in named if column.metric not in COLUMNS)
@@ -313,4 +328,25 @@ def text_table(
         legend=legend | row_legend(rows),
         notes=notes,
         split_at=1 + sum(column not in COSTS for column in columns),
+        directions={k: direction_of(c.metric) for k, c in enumerate(columns, start=1)},
+        best=[set(_best_cells(section, columns, reference)) for _, section in sections],
     )
+
+
+def _best_cells(
+    rows: Sequence[Row], columns: Sequence[Column], reference: Row | None
+) -> Iterator[tuple[int, int]]:
+    """Yield row and column of the best values of a section; column 0 has the names."""
+    retrained = [row for row in (reference, *rows) if row and row.world == "reference"]
+    retrained += [row for row in rows if row.method == "retrain"]
+    rivals = {
+        k: row
+        for k, row in enumerate(rows)
+        if row.world == "after" and row.runs and competes(row.method)
+    }
+    for place, column in enumerate(columns, start=1):
+        printed = {k: row.printed_value(column) for k, row in rivals.items()}
+        targets = (row.printed_value(column) for row in retrained)
+        target = next((value for value in targets if value is not None), None)
+        for k in best_rows(printed, direction_of(column.metric), target):
+            yield k, place

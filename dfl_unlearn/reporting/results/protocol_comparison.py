@@ -98,7 +98,13 @@ class ComparisonTable:
     ) -> TextTable:
         """Return the text table; ``missing`` are the protocols without a result."""
         sections = [(title, (*self.displayed_rows, *missing))]
-        return text_table(sections, self.columns, self.notes, metrics=metrics)
+        return text_table(
+            sections,
+            self.columns,
+            self.notes,
+            metrics=metrics,
+            reference=self.reference,
+        )
 
     @property
     def headline(self) -> str:

@@ -1,7 +1,7 @@
 """The output formats of the results of ``compare`` and ``benchmark``."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from dfl_unlearn._core import html as h
@@ -26,22 +26,34 @@ class ExportableTable(ABC):
         path: str | Path | None = None,
         *,
         metrics: Iterable[str] | None = None,
+        names: Mapping[str, str] | None = None,
         document: bool = False,
     ) -> str:
         r"""Return the table as a ``tabular``, which needs ``\usepackage{booktabs}``.
 
+        A title shows whether its column is best where lowest (↓), highest (↑) or
+        closest to retraining (≈). In each setting, the best mean is bold, with all that
+        tie as printed. The original model, ``dp-gossip``, ``retrain``, ``fast-retrain``
+        and means that lack a run do not compete. Nothing is bold with a single
+        competitor, or for a metric of your own.
+
         Args:
             path: A file to write it to as well, or None.
-            metrics: The columns to keep, by metric name; None keeps all.
+            metrics: The columns to keep, by metric name and in this order; None keeps
+                all. The guarantee always stays.
+            names: New names of rows by their printed names, as plain text, e.g.
+                ``{"fine-tune": "Fine-tuning", "before": "Original"}``.
             document: Whether to return a whole document that ``pdflatex`` compiles.
 
         Returns:
             The source, in ASCII, with the notes as comments.
 
         Raises:
+            InvalidArgumentError: If the table has no such column or row.
             ProtocolCrashError: If a protocol crashed.
         """
-        return self._export(self._text_table(metrics).to_latex(document=document), path)
+        table = self._text_table(metrics).renamed({} if names is None else names)
+        return self._export(table.to_latex(document=document), path)
 
     def to_markdown(
         self, path: str | Path | None = None, *, metrics: Iterable[str] | None = None

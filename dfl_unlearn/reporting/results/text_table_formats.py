@@ -6,11 +6,13 @@ Every string is treated as text: nothing in it is markup.
 import re
 import textwrap
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from dfl_unlearn._core import html as h
+from dfl_unlearn._core import validate
 from dfl_unlearn._core.validate import strip_control_chars
+from dfl_unlearn.reporting.results.best_values import Direction
 
 WIDTH = 100
 _LATEX = {c: f"\\{c}" for c in "&%$#_{}"} | {
@@ -47,6 +49,12 @@ _ACCENTS = dict(
     )
 )
 _GREEK = "αβγδζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ"
+_ARROWS = {"lowest": "downarrow", "highest": "uparrow", "closest": "approx"}
+_MARKS = (
+    r"% Bold: the best mean of a setting, which is the lowest ($\downarrow$), the "
+    r"highest ($\uparrow$) or the closest to retraining ($\approx$). Retraining and "
+    "doing nothing do not compete."
+)
 # A page of the table's size, so that no table is cut off.
 _DOCUMENT = r"""\documentclass{article}
 \usepackage{booktabs}
@@ -73,6 +81,8 @@ class TextTable:
         legend: Term -> its meaning.
         notes: Caveats.
         split_at: The column from which plain text that is too wide continues below.
+        directions: Where each column is best, by its index in ``head``.
+        best: For each section, the row and the column of each best value.
     """
 
     head: Sequence[str]
@@ -81,6 +91,24 @@ class TextTable:
     legend: Mapping[str, str]
     notes: Sequence[str]
     split_at: int
+    directions: Mapping[int, Direction | None]
+    best: Sequence[Collection[tuple[int, int]]]
+
+    def renamed(self, names: Mapping[str, str]) -> "TextTable":
+        """Return the table with other names of rows; ``before`` names ``(before)``."""
+        validate.of_type(Mapping, why="e.g. {'fine-tune': 'Fine-tuning'}", names=names)
+        known = {row[0]: row[0] for _, rows in self.sections for row in rows}
+        bare = {name[1:-1]: name for name in known if name[:1] + name[-1:] == "()"}
+        known = bare | known
+        for old, new in names.items():
+            validate.one_of(tuple(known), names=old)
+            validate.of_type(str, names=new)
+        changes = {known[old]: new for old, new in names.items()}
+        sections = [
+            (title, [[changes.get(name, name), *cells] for name, *cells in rows])
+            for title, rows in self.sections
+        ]
+        return replace(self, sections=sections)
 
     def to_text(self, *, legend: bool = True) -> str:
         """Return aligned columns, the legend and the notes."""
@@ -147,22 +175,29 @@ class TextTable:
     def to_latex(self, *, document: bool) -> str:
         """Return a ``tabular`` for booktabs, with caption and notes as comments."""
         size = len(self.head)
-        titles = (
-            map(escape_latex, textwrap.wrap(t, 9, break_long_words=False))
+        titles = [
+            [*map(escape_latex, textwrap.wrap(t, 9, break_long_words=False))]
             for t in self.head
-        )
+        ]
+        for column, direction in self.directions.items():
+            if direction is not None:
+                titles[column][-1] += f" $\\{_ARROWS[direction]}$"
         stacks = (r"\shortstack{\strut " + r"\\\strut ".join(t) + "}" for t in titles)
         lines = [f"% {escape_latex(text)}" for text in (self.caption, *self.notes)]
+        lines.insert(1, _MARKS)
         lines.append(
             r"{\footnotesize\setlength{\tabcolsep}{3pt}%"
         )  # for a page's width
         lines += [rf"\begin{{tabular}}{{l{'r' * (size - 2)}l}}", r"\toprule"]
         lines.append(" & ".join(stacks) + r" \\")
-        for title, rows in self.sections:
+        for (title, rows), best in zip(self.sections, self.best, strict=True):
             heading = rf"\multicolumn{{{size}}}{{l}}{{\emph{{{escape_latex(title)}}}}}"
             lines += [r"\midrule", heading + r" \\"]
-            for row in rows:
-                cells = [escape_latex(cell.replace(" ± ", "±")) for cell in row]
+            for k, row in enumerate(rows):
+                cells = [escape_latex(row[0])]
+                for column, cell in enumerate(row[1:], start=1):
+                    text = escape_latex(cell.replace(" ± ", "±"))
+                    cells.append(rf"\textbf{{{text}}}" if (k, column) in best else text)
                 if len(row) < size:
                     cells[1] = rf"\multicolumn{{{size - 1}}}{{l}}{{{cells[1]}}}"
                 lines.append(" & ".join(cells) + r" \\")
