@@ -31,6 +31,7 @@ _LOG = logging.getLogger(__name__)
 _LABELLED = 64
 _KAMADA = 100
 _SPRING = 1500
+_STUB = 0.6  # of the distance between neighbours in a grid
 _TINY = 4.5  # points; smaller labels are omitted
 _LEADERS = (0, 5, 10, 16, 23, 31, 40, 52, 66)  # points from node to name
 
@@ -38,8 +39,8 @@ _LEADERS = (0, 5, 10, 16, 23, 31, 40, 52, 66)  # points from node to name
 def node_positions(topology: Topology, top: int) -> NDArray[np.float64]:
     """Return ``(N, 2)`` peer positions in [-1, 1].
 
-    Uses the graph's own positions if it has any, else a deterministic layout. In a
-    circular layout, peer ``top`` is at the top.
+    Uses the graph's own positions if it has any, else a deterministic layout: a grid
+    for a grid or torus. In a circular layout, peer ``top`` is at the top.
     """
     if topology.positions is not None:
         return _normalize_positions(topology.positions)
@@ -50,6 +51,9 @@ def node_positions(topology: Topology, top: int) -> NDArray[np.float64]:
             placed,
             n,
         )
+    if columns := _grid_columns(topology):
+        row, column = np.divmod(np.arange(n), columns)
+        return _normalize_positions(np.stack([column, -row], axis=1).astype(np.float64))
     degrees = np.array([d for _, d in sorted(graph.degree())])
     dense = graph.number_of_edges() > 0.35 * n * (n - 1) / 2
     if n < 4 or (degrees == 2).all() or (dense and n <= _SPRING):
@@ -67,6 +71,49 @@ def node_positions(topology: Topology, top: int) -> NDArray[np.float64]:
         np.array([found.get(i, (2 * i / n - 1, -1.2)) for i in range(n)])
     )
     return _push_apart(places, 1.45 / np.sqrt(n))
+
+
+def _grid_columns(topology: Topology) -> int:
+    """Return the columns of a grid or torus that is numbered row by row, else 0."""
+    n, members = topology.n, {*map(int, topology.members)}
+    if n < 6 or len(topology.edges) > 4 * n:
+        return 0
+    edges = {frozenset(edge) for edge in topology.edges.tolist()}
+    for columns in (c for c in range(2, n // 2 + 1) if n % c == 0):
+        peers = np.arange(n).reshape(-1, columns)
+        inner, around = (
+            {
+                frozenset(pair)
+                for lines in (peers, peers.T)
+                for pair in np.stack([lines[a], lines[b]], -1).reshape(-1, 2).tolist()
+                if members.issuperset(pair)
+            }
+            for a, b in ((np.s_[:-1], np.s_[1:]), (0, -1))
+        )
+        if edges in (inner, inner | around):
+            return columns
+    return 0
+
+
+def edge_segments(
+    network: Topology, places: NDArray[np.float64]
+) -> NDArray[np.float64]:
+    """Return the lines ``(K, 2, 2)`` of the edges.
+
+    An edge that wraps around a grid would hide behind its row or column, so it becomes
+    two stubs that leave the grid on opposite sides.
+    """
+    lines = places[network.edges]
+    counts = np.array([len(np.unique(values)) for values in places.T])
+    if network.positions is not None or counts.prod() != len(places):
+        return lines
+    steps, sides = lines[:, 0] - lines[:, 1], np.ptp(places, axis=0)
+    spanning = np.isclose(np.abs(steps), sides) & (counts > 2)
+    wraps = (spanning & (steps[:, ::-1] == 0)).any(axis=1)
+    outward = _STUB * steps[wraps] / (counts - 1).clip(min=1)
+    ends = np.concatenate([lines[wraps, 0], lines[wraps, 1]])
+    tips = ends + np.concatenate([outward, -outward])
+    return np.concatenate([lines[~wraps], np.stack([ends, tips], axis=1)])
 
 
 def _normalize_positions(places: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -126,6 +173,8 @@ def draw_topology_with_influence(
     edge = dot / 2 + 4 + for_names
     extent = np.abs(places).max(axis=0).clip(min=1e-9)
     unit = float(((half - edge).clip(min=1) / extent).min())  # points
+    segments = edge_segments(network, places)
+    unit = min(unit, float((half / np.abs(segments).max((0, 1), initial=1e-9)).min()))
     at = unit * places
     room = 0.8 * KDTree(at).query(at, [2])[0][:, 0].clip(max=2 * dot)
     # Equal sizes, except for nodes that the user placed unusually close together.
@@ -134,7 +183,7 @@ def draw_topology_with_influence(
     sizes = np.minimum(room, max(dot, 3)).clip(min=1)
     dot = float(sizes.max())
     thin = float(np.clip(7 * dot / max(len(edges), 1), 0.2, 1.0))
-    lines = LineCollection(list(places[edges]), colors="#aab1bb", linewidths=thin)
+    lines = LineCollection(list(segments), colors="#aab1bb", linewidths=thin)
     axes.add_collection(lines).set_zorder(1)
     # Clip tiny fractions to the scale; white is only for peers not reached.
     levels = norm(np.where(shares > 0, np.maximum(shares, norm.vmin or 0), 1e-300))
