@@ -12,6 +12,7 @@ from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.peer_names import peer_labels
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
 from dfl_unlearn.reporting.plots._style import INFLUENCE, percent
+from dfl_unlearn.reporting.plots.paper.draw_topology import edge_segments
 from dfl_unlearn.reporting.plots.topology import node_positions
 from dfl_unlearn.reporting.results.figure_data.influence import (
     InfluenceView,
@@ -197,11 +198,12 @@ def coloured_network(
     ``colours`` are attributes of the peers' markers, and ``more`` of their trace.
     """
     network, n = view.topology, view.topology.n
-    places = node_positions(network, source).round(4)
+    exact = node_positions(network, source)
+    places, segments = exact.round(4), edge_segments(network, exact).round(4)
     traces: list[dict[str, Any]] = []
     if len(network.edges) <= _MOST_LINKS:
-        lines = np.full((len(network.edges), 3, 2), np.nan)
-        lines[:, :2] = places[network.edges]
+        lines = np.full((len(segments), 3, 2), np.nan)
+        lines[:, :2] = segments
         flat = lines.reshape(-1, 2).astype(object)
         flat[2::3] = None
         traces.append(
@@ -266,7 +268,8 @@ def coloured_network(
                 "hoverinfo": "skip",
             }
         )
-    wide, high = (np.abs(places).max(axis=0) + 0.15).round(4).tolist()
+    drawn = np.concatenate([places, segments.reshape(-1, 2)])
+    wide, high = (np.abs(drawn).max(axis=0) + 0.15).round(4).tolist()
     return [*traces, dots, ring], {
         "xaxis": {"visible": False, "range": [-wide, wide]},
         "yaxis": {"visible": False, "range": [-high, high], "scaleanchor": "x"},
