@@ -61,7 +61,8 @@ def plot(
         source: A run, one or more outcomes, a comparison, a view, a sweep, a benchmark,
             the folder of a run or sweep, or the result of ``influence``.
             ``accuracy-bytes`` also accepts several runs or run folders, as a list or a
-            dictionary keyed by label.
+            dictionary keyed by label. So does ``topology``, also with traces; it draws
+            them in the same rounds and on one colour scale.
         name: For a run: ``comparison``, ``recovery``, ``topology``, ``influence-hops``,
             ``influence-heatmap``, ``influence-front``, ``accuracy``, ``consensus``,
             ``accuracy-bytes``, ``methods``, ``dilution``, ``pairwise-epsilon``, or a
@@ -85,8 +86,9 @@ def plot(
             each panel, or a single one, which is divided as needed.
         **options: Plot-specific options: ``rounds`` for ``topology``; ``metrics`` for
             ``comparison`` and ``recovery``; ``metric`` and ``axis`` for ``lines``, or
-            ``axes`` for ``heat``. For any plot of a sweep, ``where`` maps axes to the
-            value or the list of values to show.
+            ``axes`` for ``heat``; ``overlay`` for ``privacy-utility``, an axis such as
+            ``"topology"`` whose values share a panel. For any plot of a sweep,
+            ``where`` maps axes to the value or the list of values to show.
 
     Returns:
         A Matplotlib figure with the additional methods ``save(path)`` and ``frame()``;

@@ -12,7 +12,9 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.plots.topology import draw_topologies
 from dfl_unlearn.reporting.plots.training import draw_accuracy_vs_bytes
+from dfl_unlearn.reporting.results.figure_data.influence import InfluenceView
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import where_with_protocols
 from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.results.figure_data.user_selection import (
@@ -22,10 +24,12 @@ from dfl_unlearn.reporting.results.figure_data.user_selection import (
 )
 from dfl_unlearn.reporting.results.flower_app import APP, AppView
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_view import PLAN, SweepView
 from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 APP_PLOTS = ("topology", "influence-hops", "influence-heatmap")
@@ -119,6 +123,11 @@ def resolve_drawing_function(
         _refuse("several runs", "give fewer runs", protocols=protocols, mode=mode)
         _check_options(draw_accuracy_vs_bytes, "accuracy-bytes", options)
         return lambda figure: draw_accuracy_vs_bytes(runs, figure)
+    if name == "topology" and _lists_networks(source):
+        _refuse("several topologies", "leave it out", protocols=protocols)
+        _check_options(draw_topologies, name, options)
+        views = _views_by_name(source, peer, positions, mode)
+        return lambda figure: draw_topologies(views, figure, **options)
     view = as_influence_view(source, peer, positions, mode, protocols)
     entry: Callable[..., None]
     if isinstance(view, SweepView):
@@ -141,6 +150,34 @@ def resolve_drawing_function(
         entry = plots.get(name)
     _check_options(entry, name, options)
     return lambda figure: entry(view, figure, **options)
+
+
+def _lists_networks(source: Any) -> bool:
+    """Return whether the source is several results, and not the outcomes of one run."""
+    if isinstance(source, list | tuple):
+        return bool(source) and not any(isinstance(one, Outcome) for one in source)
+    return isinstance(source, Mapping) and bool(source)
+
+
+def _views_by_name(
+    sources: Mapping[Any, Any] | Sequence[Any],
+    peer: int | str | None,
+    positions: Positions | None,
+    mode: InfluenceMode | None,
+) -> dict[str, InfluenceView]:
+    """Return the views by the keys of a mapping, or else by their topologies' names."""
+    views: list[InfluenceView] = []
+    for source in sources.values() if isinstance(sources, Mapping) else sources:
+        view = as_influence_view(source, peer, positions, mode)
+        if isinstance(view, SweepView):
+            raise InvalidArgumentError(
+                "source: must be runs or traces for 'topology', got a sweep; give the "
+                "folders of its cases"
+            )
+        views.append(view)
+    names = [view.topology.name or f"topology {k}" for k, view in enumerate(views, 1)]
+    names = list(map(str, sources)) if isinstance(sources, Mapping) else names
+    return dict(zip(number_repeated_names(names), views, strict=True))
 
 
 def _as_labelled_runs(source: Any) -> dict[str, TrainedRun] | None:

@@ -1,14 +1,18 @@
 """Figure of the topology in selected rounds, with peers coloured by influence."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import reduce
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
+from matplotlib import rcParams
 from matplotlib.axes import Axes
 from matplotlib.cm import ScalarMappable
 from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import has_names
@@ -20,6 +24,7 @@ from dfl_unlearn.reporting.plots.paper.draw_topology import (
 )
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
+    Rows,
     add_title,
     keep_rows,
     resize,
@@ -44,6 +49,7 @@ from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 from dfl_unlearn.tracing.reach_time_summary import MEASURED
 
 __all__ = [
+    "draw_topologies",
     "influence_colorbar",
     "log_influence_colour_scale",
     "node_positions",
@@ -55,6 +61,7 @@ __all__ = [
 
 _SMALL = 24  # larger networks get two rows of panels
 _MOST_PANELS = 24
+_MOST_COLUMNS = 6  # rounds, with a row per topology
 
 
 @plots.register("topology")
@@ -73,37 +80,62 @@ def topology(
         rounds: Rounds to show, ascending; None selects four to six, or one for each of
             the user's axes. A single round of a small network shows all names.
     """
-    network, trace = view.topology, view.influence()
+    draw_topologies({"": view}, figure, rounds=rounds)
+
+
+def draw_topologies(
+    views: Mapping[str, InfluenceView],
+    figure: Figure,
+    *,
+    rounds: Sequence[int] | None = None,
+) -> None:
+    """Draw ``topology`` for views by name, in the same rounds and on one colour scale.
+
+    Each of several views gets a row, or a panel if there is a single round.
+    """
+    traces = {name: view.influence() for name, view in views.items()}
+    networks, several = [view.topology for view in views.values()], len(views) > 1
+    network = max(networks, key=lambda each: each.n)
     width, narrow = width_and_panel_stacking(figure)
     few = network.n <= _SMALL and network.positions is None
     few = few and not has_names(network.labels)  # names need room
     columns, count = (2, 4) if narrow else (5, 5) if few else (3, 6)
+    if several:
+        columns = count = 3 if narrow else 4
     own = len(figure.given) if isinstance(figure, BorrowedAxes) else 0
-    if rounds is None and own == 1:
-        spreading = select_snapshot_rows(trace, count)
-        shown = [spreading[len(spreading) // 2]]
-    elif rounds is None:
-        shown = select_snapshot_rows(trace, own or count)
-    else:
-        shown = rows_for_rounds(trace, rounds, 1, _MOST_PANELS)
-    rows = -(-len(shown) // columns)
+    if rounds is None:
+        rounds = _shared_rounds([*traces.values()], count, own)
+    most = _MOST_COLUMNS if several else _MOST_PANELS
+    chosen = {
+        name: rows_for_rounds(one, rounds, 1, most) for name, one in traces.items()
+    }
+    shown = [(name, k) for name in views for k in chosen[name]]
+    by_row = several and len(rounds) > 1
+    rows = len(views) if by_row else -(-len(shown) // columns)
     columns = -(-len(shown) // rows)
-    places, norm = (
-        node_positions(network, trace.source),
-        log_influence_colour_scale(network.n),
-    )
-    shares, spread = trace.shares(), trace.effective_spread()
+    places = {n: node_positions(v.topology, traces[n].source) for n, v in views.items()}
+    norm = log_influence_colour_scale(network.n)
+    shares = {name: trace.shares() for name, trace in traces.items()}
+    spread = {name: trace.effective_spread() for name, trace in traces.items()}
     wide = width / columns - 2 * MARGIN
     notes = [
-        wrap_to_width(f"spread over {spread[k]:.1f} peers", wide, small_font_size())
-        for k in shown
+        wrap_to_width(f"spread over {spread[n][k]:.1f} peers", wide, small_font_size())
+        for n, k in shown
     ]
-    who = escape_without_truncating(f"peer {peer_label(network.labels, trace.source)}")
-    key = f"fraction of the influence of {who}{MEASURED[trace.mode]}"
-    key += "\nwhite: not reached" if (shares[shown] == 0).any() else ""
+    whose, headings = _source_and_headings(views)
+    headings = {
+        name: wrap_to_width(text, 0.95 * width if by_row else wide, _heading_font())
+        for name, text in headings.items()
+    }
+    key = f"fraction of the influence{whose}"
+    key += "\nwhite: not reached" * any((shares[n][k] == 0).any() for n, k in shown)
     key = wrap_to_width(key, 0.85 * width, small_font_size())
     # Manual layout: which labels fit depends on the panel size.
     above = scale_length_to_font(0.2) + text_height(notes, small_font_size())
+    lift = 72 * (above - scale_length_to_font(0.13))
+    heading_lift = 72 * above
+    if several:
+        above += text_height([*headings.values()], _heading_font().get_size()) + MARGIN
     below = (
         scale_length_to_font(0.42) + text_height([key], small_font_size()) + 2 * MARGIN
     )
@@ -114,14 +146,14 @@ def topology(
         wide, full = sizes.min(axis=0)
         below = min(below, 0.5 * full)
         tall = full - below
-        span = 1.0 if own > 1 else width / wide
+        span = width / wide if own == 1 else columns if several else 1.0
         level = (below - scale_length_to_font(0.16)) / full
         bounds = (0.1 * span, level, 0.8 * span, 0.09 / full)
         bar = panels[(rows - 1) * columns].inset_axes(bounds, in_layout=False)
         key = wrap_to_width(key, span * wide, small_font_size())
     else:
-        across, up = np.ptp(places, axis=0) + 0.25
-        tall = wide * float(np.clip(up / across, 0.3, 1.3))
+        across, up = np.array([np.ptp(at, axis=0) for at in places.values()]).T + 0.25
+        tall = wide * float(np.clip((up / across).max(), 0.3, 1.3))
         tall = min(tall, scale_length_to_font(5.5))
         resize(figure, width, rows * (tall + above + MARGIN) + below)
         top = add_title(figure, "")
@@ -138,34 +170,94 @@ def topology(
             panels.append(panel(MARGIN + column * width / columns, y, wide, tall))
         long, thick = (0.8 if narrow else 0.6) * width, scale_length_to_font(0.09)
         bar = panel((width - long) / 2, below - scale_length_to_font(0.16), long, thick)
-    for axes, k, note in zip(panels, shown, notes, strict=True):
-        look["inches"] = (wide, tall)
+    look["inches"] = (wide, tall)
+    for axes, (name, k), note in zip(panels, shown, notes, strict=True):
+        graph, trace = views[name].topology, traces[name]
         draw_topology_with_influence(
-            axes, network, places, shares[k], norm, trace.source, **look
+            axes, graph, places[name], shares[name][k], norm, trace.source, **look
         )
         if own:  # the colour bar is inside the user's axes
             low, high = axes.get_ylim()
             axes.set_ylim(low - (high - low) * below / tall, high)
-        lift = 72 * (above - scale_length_to_font(0.13))
-        axes.set_title(f"round {trace.rounds[k]}", loc="center", y=1, pad=lift)
+        title = axes.set_title(f"round {trace.rounds[k]}", loc="center", y=1, pad=lift)
         text = axes.text(0.5, 1, note, transform=axes.transAxes, size=small_font_size())
         text.set(ha="center", va="bottom", color=GREY)
-    influence_colorbar(figure, bar, network, key)
-    given = places if network.positions is None else network.positions
-    keep_rows(
-        figure,
-        lambda: (
-            one | dict(zip("xy", given[one["peer"]], strict=True))
-            for one in influence_fraction_rows(view, shown)
-        ),
-    )
+        if several:
+            title.set(weight="normal", size=small_font_size())
+        if several and k == chosen[name][0]:
+            axes.annotate(
+                headings[name],
+                (0 if by_row else 0.5, 1),
+                (0, heading_lift),
+                xycoords="axes fraction",
+                textcoords="offset points",
+                ha="left" if by_row else "center",
+                va="bottom",
+                fontproperties=_heading_font(),
+            )
+    alike = len({len(each.members) for each in networks}) == 1
+    influence_colorbar(figure, bar, network, key, uniform=alike)
+
+    def frame_rows() -> Rows:
+        for name, view in views.items():
+            given = view.topology.positions
+            at = places[name] if given is None else given
+            for row in influence_fraction_rows(view, chosen[name]):
+                place = dict(zip("xy", at[row["peer"]], strict=True))
+                yield ({"topology": name} if name else {}) | row | place
+
+    keep_rows(figure, frame_rows)
 
 
-def influence_colorbar(figure: Figure, axes: Axes, network: Topology, key: str) -> None:
+def _heading_font() -> FontProperties:
+    return FontProperties(size=rcParams["axes.titlesize"], weight="bold")
+
+
+def _source_and_headings(
+    views: Mapping[str, InfluenceView],
+) -> tuple[str, dict[str, str]]:
+    """Return the source and mode if all views share them; else the headings do."""
+    peers = {
+        peer_label(v.topology.labels, v.influence().source) for v in views.values()
+    }
+    whose = {}
+    for name, view in views.items():
+        trace = view.influence()
+        peer = min(peers) if len(peers) == 1 else trace.source
+        whose[name] = escape_without_truncating(f"peer {peer}{MEASURED[trace.mode]}")
+    headings = {name: escape_without_truncating(name) for name in views}
+    if len(distinct := set(whose.values())) == 1:
+        return f" of {distinct.pop()}", headings
+    return "", {name: f"{text}: {whose[name]}" for name, text in headings.items()}
+
+
+def _shared_rounds(
+    traces: Sequence[InfluenceTrace], count: int, axes: int
+) -> list[int]:
+    """Select rounds that all traces have: ``count``, or enough for the user's axes."""
+    shared = reduce(np.intersect1d, (trace.rounds for trace in traces))
+    if not len(shared):
+        raise InvalidArgumentError(
+            "source: must be traces with a round in common, got none; trace the same "
+            "rounds, or plot each alone"
+        )
+    cut = [
+        replace(trace, rounds=shared, norms=trace.norms[np.isin(trace.rounds, shared)])
+        for trace in traces
+    ]
+    slowest = min(cut, key=lambda trace: trace.effective_spread().mean())
+    each = axes // len(traces)
+    rows = select_snapshot_rows(slowest, each if each > 1 else count)
+    return [int(shared[k]) for k in ([rows[len(rows) // 2]] if each == 1 else rows)]
+
+
+def influence_colorbar(
+    figure: Figure, axes: Axes, network: Topology, key: str, *, uniform: bool = True
+) -> None:
     """Draw the horizontal influence colour bar with a caption below."""
     scale = ScalarMappable(norm=log_influence_colour_scale(network.n), cmap=INFLUENCE)
     figure.colorbar(scale, axes, orientation="horizontal").outline.set_visible(False)
-    set_influence_ticks(axes, len(network.members), which="x")
+    set_influence_ticks(axes, len(network.members), which="x", uniform=uniform)
     axes.set_xlabel(key, fontsize=small_font_size())
 
 
@@ -174,8 +266,10 @@ def log_influence_colour_scale(n: int) -> LogNorm:
     return LogNorm(vmin=influence_scale_floor(n), vmax=1.0)
 
 
-def set_influence_ticks(axes: Axes, n: int, which: str) -> None:
-    """Tick powers of ten and 1/N on a colour bar along ``which`` (x or y) axis."""
+def set_influence_ticks(
+    axes: Axes, n: int, which: str, *, uniform: bool = True
+) -> None:
+    """Tick powers of ten, and 1/N if ``uniform``, on a colour bar's x or y axis."""
     low = influence_scale_floor(n)
     ticks = [t for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5) if t >= low]
     # 1/N is labelled, so drop ticks close enough to overlap it.
@@ -183,11 +277,11 @@ def set_influence_ticks(axes: Axes, n: int, which: str) -> None:
     if which == "x":
         inches = axes.bbox.width / axes.figure.dpi
         near = -np.log10(low) * scale_length_to_font(0.72) / inches
-    ticks = [t for t in ticks if abs(np.log10(t * n)) > near]
+    ticks = [t for t in ticks if abs(np.log10(t * n)) > near or not uniform]
     even = "uniform: " if which == "x" else "uniform:\n"
-    texts = [percent(t) for t in ticks] + [even + percent(1 / n)]
+    texts = [percent(t) for t in ticks] + [even + percent(1 / n)] * uniform
     axis = axes.xaxis if which == "x" else axes.yaxis
-    axis.set_ticks([*ticks, 1 / n], texts)
+    axis.set_ticks(ticks + [1 / n] * uniform, texts)
     axis.set_ticks([], minor=True)
     axis.set_tick_params(labelsize=small_font_size())
 

@@ -36,12 +36,20 @@ FIGURES = [
     ("chain", "influence-hops", {}),
     ("chain", "influence-front", {}),
     ("sweep", "privacy-utility", {}),
+    ("sweep", "privacy-utility", {"overlay": "topology"}),
+    ("networks", "topology", {}),
+    ("networks", "topology", {"rounds": [3]}),
     ("sweep", "front-against-gap", {}),
     ("sweep", "lines", {"axis": "epsilon"}),
     ("sweep", "lines", {"axis": "use", "where": {"epsilon": 1.0}}),
     ("sweep", "heat", {}),
     ("sweep", "comparison", {"where": {"epsilon": 1.0}}),
 ]
+
+
+@pytest.fixture(scope="module")
+def networks():
+    return dict(zip(FAMILIES[1:], map(made_run, (6, 9, 12)), strict=True))
 
 
 @pytest.fixture(scope="module")

@@ -1,12 +1,16 @@
 """Privacy-utility figure of a sweep."""
 
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
 from matplotlib.ticker import NullLocator
 
-from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS, log_axis
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.reporting.plots._style import CURVES, GREY, INK, TWO_COLUMNS, log_axis
 from dfl_unlearn.reporting.plots.method_marks import method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     Rows,
@@ -39,6 +43,8 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.figure_data.sweep_privacy_utility import (
     PrivacyPanel,
+    overlaid_panels,
+    overlay_axis,
     panels_with_epsilon,
     utility_vs_epsilon_panels,
 )
@@ -47,19 +53,25 @@ from dfl_unlearn.reporting.results.sweep_view import SweepView
 _DASHES = ((5, 2), (6, 2, 1, 2), (2.5, 1.5), (10, 2))  # for retrained models
 
 
-def privacy_utility(view: SweepView, figure: Figure, *, where: Where = None) -> None:
+def privacy_utility(
+    view: SweepView, figure: Figure, *, where: Where = None, overlay: str | None = None
+) -> None:
     """Draw test accuracy (or MSE, or loss) against epsilon for each protocol.
 
     Epsilon is the largest over the seeds' certificates. Heuristic results are drawn
     hollow at their nominal epsilon; a protocol without an epsilon is a dotted
     horizontal line. An axis that changes the results at a fixed epsilon gets one panel
-    per value, each with its own original and retrained accuracy.
+    per value, each with its own original and retrained accuracy. The values of the axis
+    ``overlay``, e.g. ``topology``, share a panel instead: each has a colour, and the
+    protocols keep their markers.
 
     Raises:
+        InvalidArgumentError: If ``overlay`` is no axis, or has more than six values.
         MissingInputError: If no setting of the sweep has two values of epsilon.
     """
     sweep = SweepLines(view, where)
-    measured = utility_vs_epsilon_panels(sweep)
+    apart = [] if overlay is None else [overlay_axis(sweep, overlay)]
+    measured = utility_vs_epsilon_panels(sweep, apart)
     if not measured:
         raise MissingInputError(
             f"sweep: needs one of the metrics {' and '.join(UTILITY)}, got no value "
@@ -76,31 +88,79 @@ def privacy_utility(view: SweepView, figure: Figure, *, where: Where = None) -> 
     retrained = [
         *dict.fromkeys(s.name for p in panels for s in p.reference_lines("reference"))
     ]
+    groups, colours = [{"": panel} for panel in panels], {}
+    if apart:
+        groups = overlaid_panels(sweep, panels, apart[0])
+        colours = _colours([value for group in groups for value in group])
     width, narrow = width_and_panel_stacking(figure, TWO_COLUMNS)
-    columns = 1 if narrow else min(len(panels), 2)
-    down, keys = -(-len(panels) // columns), {}
-    grid = panel_grid(figure, len(panels), columns, sharey=True)
-    for axes, panel in zip(grid, panels, strict=True):
+    columns = 1 if narrow else min(len(groups), 2)
+    down, keys = -(-len(groups) // columns), dict[str, Line2D]()
+    grid = panel_grid(figure, len(groups), columns, sharey=True)
+    for axes, group in zip(grid, groups, strict=True):
         axes.tick_params(labelleft=True)
-        for curve in panel.curves:
-            draw = draw_curve_with_std if curve.x else _draw_no_epsilon_lines
-            key = draw(axes, curve, sweep.styles[curve.protocol])
-            key.set_label(_legend_name(curve))
-            keys[f"{curve.name} {key.get_label()}"] = key
-        for series in panel.reference_lines("reference"):
-            (key,) = axes.plot(series.x, series.y, color=INK, linewidth=1, zorder=1)
-            key.set_dashes(_DASHES[retrained.index(series.name) % len(_DASHES)])
-            key.set_label(escape_without_truncating(series.name))
-            keys[series.name] = key
-        for series in panel.reference_lines("before"):
-            (keys["before"],) = axes.plot(series.x, series.y, label="before")
-            keys["before"].set(color=GREY, linewidth=0.6, zorder=0.9)
-        _label_axes(axes, panel)
+        for value, panel in group.items():
+            keys |= _draw_panel(
+                axes, panel, sweep.styles, retrained, colours.get(value)
+            )
+        together = tuple(curve for panel in group.values() for curve in panel.curves)
+        _label_axes(axes, replace(panel, curves=together))
     resize(figure, width, scale_length_to_font(2.4) * down)
     score = panels[0].metric.replace("-", " ").capitalize()
     add_title(figure, f"{score} against epsilon ({format_seed_count(curves)})")
-    legend_below(figure, list(keys.values()))
+    swatches = [
+        Patch(color=colour, label=escape_without_truncating(value))
+        for value, colour in colours.items()
+    ]
+    legend_below(figure, [*swatches, *keys.values()])
     keep_rows(figure, lambda: (row for panel in panels for row in _frame_rows(panel)))
+
+
+def _colours(values: Sequence[str]) -> dict[str, str]:
+    distinct = dict.fromkeys(values)
+    if len(distinct) > len(CURVES):
+        raise InvalidArgumentError(
+            f"overlay: must have at most {len(CURVES)} values, got {len(distinct)}; "
+            "select some with where"
+        )
+    return dict(zip(distinct, CURVES, strict=False))
+
+
+def _draw_panel(
+    axes: Axes,
+    panel: PrivacyPanel,
+    styles: Mapping[str, MethodStyle],
+    retrained: Sequence[str],
+    colour: str | None,
+) -> dict[str, Line2D]:
+    """Draw curves and references, all in ``colour`` if given; return legend keys."""
+    keys = {}
+    for curve in panel.curves:
+        draw = draw_curve_with_std if curve.x else _draw_no_epsilon_lines
+        style = styles[curve.protocol]
+        key = draw(axes, curve, replace(style, colour=colour or style.colour))
+        if colour:
+            key = _copy_in_ink(key)
+            key.set(**method_marker(replace(style, colour=INK), curve.claims[0]))
+        key.set_label(_legend_name(curve))
+        keys[f"{curve.name} {key.get_label()}"] = key
+    for series in panel.reference_lines("reference"):
+        (key,) = axes.plot(series.x, series.y, color=colour or INK, lw=1, zorder=1)
+        key.set_dashes(_DASHES[retrained.index(series.name) % len(_DASHES)])
+        key.set_label(escape_without_truncating(series.name))
+        keys[series.name] = _copy_in_ink(key) if colour else key
+    for series in panel.reference_lines("before"):
+        (key,) = axes.plot(series.x, series.y, label="before")
+        key.set(color=colour or GREY, linewidth=0.6, zorder=0.9)
+        keys["before"] = _copy_in_ink(key) if colour else key
+    return keys
+
+
+def _copy_in_ink(line: Line2D) -> Line2D:
+    """Return a legend key that stands for this line in every colour."""
+    key = Line2D([], [])
+    key.update_from(line)
+    key.set_color(INK)
+    return key
 
 
 def _frame_rows(panel: PrivacyPanel) -> Rows:

@@ -6,18 +6,21 @@ not affect a protocol, does not.
 """
 
 import itertools
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
     horizontal_line,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
+    axis_value_text,
     protocols_at_plan_index,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
@@ -29,6 +32,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     format_axis_values,
     use_whiskers_if_bands_overlap,
 )
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import full_axis_name
 
 MOST_PANELS = 60
 """With more settings than this, all points are shown in a single panel."""
@@ -42,12 +46,14 @@ class PrivacyPanel:
     ``metric`` is the first of ``UTILITY`` that was measured. There is one curve per
     protocol, request and status, sorted by epsilon, so no line joins points with and
     without a guarantee. Results without an epsilon are separate curves.
+    ``setting`` has the value of each axis that defines the panel, by the axis's index.
     """
 
     name: str
     metric: str
     unit: str
     curves: tuple[SweepCurve, ...]
+    setting: Mapping[int, Any]
 
     @property
     def epsilons(self) -> list[float]:
@@ -107,8 +113,13 @@ def panels_with_epsilon(panels: Sequence[PrivacyPanel]) -> list[PrivacyPanel]:
     return shown if any(len(panel.epsilons) > 1 for panel in shown) else []
 
 
-def utility_vs_epsilon_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
-    """Return test accuracy, or the error of a regression, against epsilon."""
+def utility_vs_epsilon_panels(
+    sweep: SweepLines, apart: Iterable[int] = ()
+) -> tuple[PrivacyPanel, ...]:
+    """Return test accuracy, or the error of a regression, against epsilon.
+
+    The values of the axes ``apart`` get their own panels even if their results agree.
+    """
     measured = next(filter(None, map(sweep.lines_for_metric, UTILITY)), ())
     series: dict[tuple[str, str], list[SummaryLine]] = {}
     for line in measured:
@@ -118,7 +129,7 @@ def utility_vs_epsilon_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
         return ()
     # Only curves define panels; results without an epsilon join their setting's.
     splits = {
-        key: _axes_affecting_accuracy(sweep, key[0], lines)
+        key: _axes_affecting_accuracy(sweep, key[0], lines) | {*apart}
         for key, lines in series.items()
         if any(line.claim.plottable_epsilon is not None for line in lines)
     }
@@ -153,9 +164,52 @@ def utility_vs_epsilon_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
                     metric=metric,
                     unit=unit,
                     curves=use_whiskers_if_bands_overlap(curves),
+                    setting=dict(zip(chosen, setting, strict=True)),
                 )
             )
     return tuple(panels)
+
+
+def overlay_axis(sweep: SweepLines, name: str) -> int:
+    """Return the index of the axis that a user names for an overlay."""
+    validate.of_type(str, why="e.g. 'topology'", overlay=name)
+    axis = full_axis_name(name, sweep.axes)
+    if axis not in sweep.axes:
+        raise InvalidArgumentError(
+            f"overlay: must name an axis, got {validate.safe_repr(name)}; this sweep "
+            f"has {', '.join(sweep.axes) or 'none'}"
+        )
+    return sweep.axes.index(axis)
+
+
+def overlaid_panels(
+    sweep: SweepLines, panels: Sequence[PrivacyPanel], axis: int
+) -> list[dict[str, PrivacyPanel]]:
+    """Group the panels that differ only on an axis, and key them by its value."""
+    groups: dict[tuple[Any, ...], dict[str, PrivacyPanel]] = {}
+    for panel in panels:
+        if axis not in panel.setting:
+            raise InvalidArgumentError(
+                f"where: must leave at most {MOST_PANELS} settings for an overlay, got "
+                "more; select fewer"
+            )
+        others = {k: value for k, value in panel.setting.items() if k != axis}
+        name = format_axis_values(
+            (sweep.axis_names[k] for k in others), others.values()
+        )
+        value = axis_value_text(panel.setting[axis]) or "not varied"
+        groups.setdefault((*others.values(),), {})[value] = replace(panel, name=name)
+    for group in groups.values():
+        together = [  # whiskers are moved apart by name
+            replace(curve, name=f"{curve.name} {value}")
+            for value, panel in group.items()
+            for curve in panel.curves
+        ]
+        moved = iter(use_whiskers_if_bands_overlap(together))
+        for value, panel in group.items():
+            own = (replace(next(moved), name=curve.name) for curve in panel.curves)
+            group[value] = replace(panel, curves=tuple(own))
+    return list(groups.values())
 
 
 def _axes_affecting_accuracy(
