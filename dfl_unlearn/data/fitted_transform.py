@@ -21,6 +21,7 @@ class FittedTransform:
         cache_key: Key of the ``FeatureCache`` that may hold the features, or None.
         foreign: Whether another device or batch size than the default computed any
             feature, so that recomputing it may give other bits.
+        ridge_l2: The extractor's default for ``l2`` of ``ridge-head``, or None.
     """
 
     source: str = ""
@@ -29,6 +30,7 @@ class FittedTransform:
     directions: Tensor | None = field(default=None, repr=False)
     cache_key: str | None = None
     foreign: bool = False
+    ridge_l2: float | None = None
 
 
 def inputs_digest(*batches: TensorBatch) -> str:
