@@ -45,6 +45,7 @@ from dfl_unlearn.unlearning.attempt_identity import (
     identify_attempt,
     protocol_settings_json,
 )
+from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 from dfl_unlearn.unlearning.checks import (
     check_attempt,
     check_conditions_listed,
@@ -314,7 +315,9 @@ class _UnlearningAttempt:
         ledger = run.ledger.fork() if self.storage is None else self.storage.ledger(run)
         ledger.attempt = self.identity
         try:
-            yield ledger
+            earlier = self.storage is not None and self.storage.predates_kernels
+            with earlier_arithmetic(earlier):
+                yield ledger
         except BaseException:
             if self.storage is not None:
                 charges = len(ledger.entries) - len(run.ledger.entries)

@@ -45,6 +45,8 @@ from dfl_unlearn.unlearning.requests.delivery_progress import progress_to_json
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 ATTEMPT = "attempt.json"
+KERNELS = "kernels"
+"""Key in ``ATTEMPT``; one of version 0.2.0 or earlier lacks it."""
 OUTCOME_FORMAT = 2
 """Format 2 adds ``preparation`` and ``cost.computing_peers``; format 1 has None."""
 
@@ -82,8 +84,8 @@ class OutcomeFolder:
         # Written immediately: if the attempt crashes after drawing noise, its id, which
         # is part of the noise key, must not be given to another request.
         with together():
-            here = [this_platform(run.info)]
-            folder.write_json(f"{rel}/{ATTEMPT}", {**wanted, PLATFORMS: here})
+            arithmetic = {PLATFORMS: [this_platform(run.info)], KERNELS: True}
+            folder.write_json(f"{rel}/{ATTEMPT}", {**wanted, **arithmetic})
             asked = {"format": 1, **request_to_dict(request)}
             folder.write_json(f"{rel}/request.json", asked)
         folder.remove_leftovers(rel)
@@ -93,6 +95,11 @@ class OutcomeFolder:
     def ledger_path(self) -> Path:
         """The attempt's ledger, durable before anything is released."""
         return self.folder.path(f"{self.rel}/{LEDGER}")
+
+    @property
+    def predates_kernels(self) -> bool:
+        """Whether the attempt was begun with ``earlier_arithmetic``."""
+        return KERNELS not in self.folder.read_json(f"{self.rel}/{ATTEMPT}")
 
     def ledger(self, run: TrainedRun) -> PrivacyLedger:
         """Return a fork of the run's ledger that is bound to the attempt.
@@ -273,7 +280,7 @@ def _without_platforms(attempt: object) -> object:
     """Return a stored attempt's identity; any platform may continue the attempt."""
     if not isinstance(attempt, dict):
         return attempt
-    return {key: value for key, value in attempt.items() if key != PLATFORMS}
+    return {k: x for k, x in attempt.items() if k not in (PLATFORMS, KERNELS)}
 
 
 def _is_interrupted_attempt(

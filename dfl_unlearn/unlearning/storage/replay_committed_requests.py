@@ -43,8 +43,10 @@ from dfl_unlearn.simulation.folder.run_io import (
     stored_ledger_head,
 )
 from dfl_unlearn.unlearning.apply import carried_out_again
+from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocol_json import check_not_retired, protocol_of
+from dfl_unlearn.unlearning.storage.attempt_folders import KERNELS
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 
@@ -147,14 +149,15 @@ def compared_replay(
     refusals = Refusals()
     if attempt.get("refused"):
         refusals.note(np.flatnonzero(request.mask(run.data)), "")
-    outcome = carried_out_again(
-        run.replaced(refusals=refusals),
-        request,
-        protocol_of(known["protocol"]),
-        ledger,
-        keyed=False,  # the ledger knows the attempt already
-        host="device" not in known,
-    )
+    with earlier_arithmetic(KERNELS not in attempt):
+        outcome = carried_out_again(
+            run.replaced(refusals=refusals),
+            request,
+            protocol_of(known["protocol"]),
+            ledger,
+            keyed=False,  # the ledger knows the attempt already
+            host="device" not in known,
+        )
     if ledger.head != charged.head:
         raise ReplayDivergedError(
             f"{request_id}: must produce {len(charged.entries)} ledger entries as "
