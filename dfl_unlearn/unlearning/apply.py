@@ -87,6 +87,7 @@ from dfl_unlearn.unlearning.requests.residual_influence import (
     mark_still_influenced_peers,
 )
 from dfl_unlearn.unlearning.support import support_of
+from dfl_unlearn.unlearning.tuned_settings import with_tuning_assumption
 
 if TYPE_CHECKING:
     from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -375,6 +376,10 @@ class _UnlearningAttempt:
             outcome.cost, outcome.messages, run, request.requester
         )
         certificate = _add_common_certificate_notes(outcome.certificate, run, request)
+        if certificate is not None:
+            certificate = with_tuning_assumption(
+                certificate, self.protocol, run.data.name
+            )
         notes = (*outcome.notes, *incomplete_cost_notes(cost, outcome.topology))
         outcome = replace(outcome, certificate=certificate, cost=cost, notes=notes)
         return with_pairwise_exposure(outcome)

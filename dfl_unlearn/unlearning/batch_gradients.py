@@ -20,9 +20,9 @@ from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.batched_linear_mlp import (
     StackedKernel,
-    _activation_derivative,
-    _stacked_parameter_view,
+    activation_derivative,
     losses_and_output_gradients,
+    stacked_parameter_view,
 )
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.interface import StepRule
@@ -219,7 +219,7 @@ class _StackedGradients(StackedKernel):
         for depth, layer in enumerate(self._layers):
             acts.append(self._forward(theta, layer, depth, acts[-1]))
         plain = last.activation == "none"
-        slope = None if plain else _activation_derivative(last, acts[-1])
+        slope = None if plain else activation_derivative(last, acts[-1])
         _, delta = losses_and_output_gradients(
             self._loss, acts.pop(), self._labels[batch.index], batch.weights
         )
@@ -228,8 +228,8 @@ class _StackedGradients(StackedKernel):
         deltas = self._layer_output_gradients(theta, acts, delta)
         gradient = np.empty(theta.shape, dtype=theta.dtype)
         for layer, d, inputs in zip(self._layers, deltas, acts, strict=True):
-            weight = _stacked_parameter_view(gradient, layer.weight)
+            weight = stacked_parameter_view(gradient, layer.weight)
             np.matmul(d.transpose(0, 2, 1), inputs, out=weight)
             if layer.bias is not None:
-                d.sum(axis=1, out=_stacked_parameter_view(gradient, layer.bias))
+                d.sum(axis=1, out=stacked_parameter_view(gradient, layer.bias))
         return torch.from_numpy(gradient)

@@ -28,7 +28,6 @@ SLOW = {
     "sweep_privacy",
     "sweep_topology",
     "unlearning_benchmark",
-    "tune_baselines",
 }
 ELSEWHERE = {"audit_grid"}  # a test of its own runs the preset
 LANGUAGE = pytest.mark.skipif(

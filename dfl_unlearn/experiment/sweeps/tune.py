@@ -10,6 +10,7 @@ from typing import Any, Literal, get_args
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.key_value_format import distinguishing_settings_by_group
 from dfl_unlearn._core.tuning_record import TuningRecord, tuning_of, with_tuning
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.validation_split import with_validation_as_test
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError
@@ -240,7 +241,8 @@ class _Split:
             groups.setdefault(key, []).append((point, case.experiment))
         # Data that were passed as objects are left out, with their test samples.
         others = {k: v for k, v in given.objects.items() if not k.startswith("data ")}
-        tables, points, splits, plans = ObjectTables(others), [], {}, []
+        tables, splits = ObjectTables(others), dict[str, PeerData]()
+        points, plans = [], []
         for group in groups.values():
             first = group[0][1]
             with holding(given.objects):

@@ -68,7 +68,8 @@ def plot(
             ``accuracy-bytes``, ``methods``, ``dilution``, ``pairwise-epsilon``, or a
             custom registered plot.
             For a sweep: ``comparison``, ``recovery``, ``lines``, ``heat``,
-            ``privacy-utility`` or ``front-against-gap``. None selects a default.
+            ``gap-cost``, ``privacy-utility`` or ``front-against-gap``. None selects a
+            default.
         size: ``"column"`` (3.3 inches wide), ``"page"`` (6.9), a width in inches, or
             (width, height). Without a height, it is fitted to the content. None uses
             the plot's default size for screens.

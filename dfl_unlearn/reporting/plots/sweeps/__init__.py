@@ -19,6 +19,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import make_folder, write_file
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError, UnknownNameError
 from dfl_unlearn.reporting.plots.formats import FORMATS, Format
+from dfl_unlearn.reporting.plots.gap_against_cost import sweep_gap_against_cost
 from dfl_unlearn.reporting.plots.paper.figure import filled, render
 from dfl_unlearn.reporting.plots.sweeps.influence_vs_spectral_gap import (
     front_against_gap,
@@ -94,6 +95,7 @@ def default_sweep_plot(view: SweepView) -> str:
 def sweep_plot_by_name(view: SweepView, name: str) -> Callable[..., None]:
     """Look up a sweep's plot function ``(view, figure, **options)`` by name."""
     known: dict[str, Callable[..., None]] = {"lines": _plot_lines, "heat": _plot_heat}
+    known["gap-cost"] = sweep_gap_against_cost
     known.update(_candidate_plots(view))
     if name not in known:
         raise UnknownNameError(

@@ -30,7 +30,7 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
+from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
@@ -62,7 +62,7 @@ from dfl_unlearn.unlearning.requests.recovery_message_log import (
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 
 DEFAULT_RATE = 3.0
-"""Learning rate relative to training's; chosen by ``experiments/tune_baselines.py``."""
+"""Learning rate relative to training's; chosen for an MLP under five local steps."""
 _NEGLIGIBLE = 1e-6  # relative length below which a direction is rounding error
 
 
@@ -115,11 +115,6 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training that does not consist of averaged updates."""
         check_config_replayable(config, "fed-osd", "projects its updates")
-        if config.device != "cpu":
-            raise UnsupportedRequestError(
-                f"device: must be 'cpu' for fed-osd, got {config.device!r}; use "
-                "negated-update or fed-quit"
-            )
 
     def _step(self, peers: ProtocolContext) -> StepResult:
         run, owners, local = peers.run, ForgetSetOwners(peers), peers.run.config.local

@@ -38,7 +38,7 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 
 DEFAULT_FACTOR = 4.0
-"""Kappa in a round of its own; chosen by ``experiments/tune_baselines.py``."""
+"""Kappa in a round of its own; chosen for an MLP under five local steps."""
 
 
 @baselines.register("negated-update")

@@ -106,6 +106,10 @@ def check_config_replayable(
     config: SimulationConfig, name: str, why: str = "replays its updates"
 ) -> None:
     """Reject training that does not consist of averaged updates."""
+    if config.device != "cpu":
+        raise UnsupportedRequestError(
+            f"device: must be 'cpu' for {name}, which {why}, got {config.device!r}"
+        )
     for gap, deviation in deviations_from_dsgd(config).items():
         if gap not in _harmless(config):
             raise UnsupportedRequestError(
@@ -133,8 +137,6 @@ class ReplayingBaseline(SupportAttributes):
         """Require a state that equals the initial parameters plus averaged updates."""
         name = self._name
         why = why_dsgd_theory_fails(run, despite=_harmless(run.config))
-        if run.config.device != "cpu":
-            why = f"device={run.config.device!r}"
         if why:
             raise UnsupportedRequestError(
                 f"run: must be trained by d-sgd on a CPU for {name}, which replays its "

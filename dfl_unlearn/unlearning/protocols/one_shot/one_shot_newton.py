@@ -61,6 +61,7 @@ from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
     assign_statistics_holder,
     send_statistics_to_requester,
 )
+from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _LARGEST_CAP = 0.06
@@ -111,6 +112,11 @@ class OneShotNewton(SupportAttributes):
     scope: Literal["joint", "view_joint"] = "joint"
     residual_cap: float | None = None
     noise_mode: NoiseMode = "simulated"
+
+    def search_space(self, scale: SearchScale) -> SearchSpace:
+        """Return what ``tune`` varies."""
+        # A looser cap needs the solver less often, and costs noise.
+        return {"residual_cap": [1e-4, 0.01, 0.1]}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
