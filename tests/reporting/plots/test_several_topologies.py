@@ -5,7 +5,6 @@ from dataclasses import replace
 import networkx as nx
 import numpy as np
 import pytest
-from dfl_unlearn.tracing.influence_trace import mixing_power
 from matplotlib.colors import LogNorm, to_hex
 from results.made_sweep import claimed, make_sweep, row
 
@@ -16,6 +15,7 @@ from dfl_unlearn.reporting.plots.paper.draw_topology import (
     edge_segments,
     node_positions,
 )
+from dfl_unlearn.tracing.influence_trace import mixing_power
 
 EPSILON = "unlearning.0.epsilon"
 
