@@ -21,11 +21,11 @@ def available_device(config: SimulationConfig) -> torch.device:
 
 
 @contextmanager
-def on_run_device(config: SimulationConfig, *, host: bool = False) -> Iterator[None]:
+def on_run_device(config: SimulationConfig) -> Iterator[None]:
     """Compute a block's predictions and curvature on ``available_device``.
 
-    The device has the deterministic settings of training. ``host`` selects the CPU.
+    The device has the deterministic settings of training.
     """
-    device = torch.device("cpu") if host else available_device(config)
+    device = available_device(config)
     with deterministic_device(device), offloading_to(device):
         yield

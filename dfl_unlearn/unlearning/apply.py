@@ -434,13 +434,11 @@ def carried_out_again(
     ledger: PrivacyLedger,
     *,
     keyed: bool = True,
-    host: bool = False,
 ) -> Outcome:
     """Replay a resolved request against the ledger of its earlier attempt.
 
     ``run`` is the run before that attempt, and ``ledger`` replays the attempt's entries
-    (``PrivacyLedger.ahead``). For ``keyed``, see ``TrainedRun.keyed``. ``host``
-    repeats an attempt that computed on the CPU, whatever the run's device.
+    (``PrivacyLedger.ahead``). For ``keyed``, see ``TrainedRun.keyed``.
 
     Returns:
         The outcome, which is not stored.
@@ -449,8 +447,7 @@ def carried_out_again(
         before = run.replaced(ledger=ledger)
         ledger.attempt = identify_attempt(before, request, protocol)
     attempt = _UnlearningAttempt(run, request, protocol, replays=True)
-    with on_run_device(run.config, host=host):
-        return attempt.add_cost_and_peer_status(attempt.run_protocol(ledger))
+    return attempt.add_cost_and_peer_status(attempt.run_protocol(ledger))
 
 
 def _add_common_certificate_notes(

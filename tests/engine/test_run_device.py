@@ -178,9 +178,9 @@ def test_a_request_is_replayed_where_it_was_computed(monkeypatch, tmp_path):
         commit_outcome(outcome)
         with gpu.doing_the_work():
             replay_request(run, folder, outcome.request.request_id)
-        (path,) = folder.glob("outcomes/*/outcome.json")
+        (path,) = folder.glob("outcomes/*/attempt.json")
         record = json.loads(path.read_text())
-        del record["device"]  # as released versions wrote it
+        del record["kernels"]  # as released versions wrote it
         path.write_text(json.dumps(record))
         gpu.work.clear()
         replay_request(run, folder, outcome.request.request_id)

@@ -19,7 +19,6 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import flatten_personal_state, personal_digest
-from dfl_unlearn.engine.run_device import available_device
 from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.errors import InvalidForgetSetError, ReplayDivergedError
 from dfl_unlearn.simulation.folder.commit_request import (
@@ -161,7 +160,6 @@ class OutcomeFolder:
         reveals = outcome.run.config.private is not None and outcome.run.carried_out
         if outcome.reference is not None and not reveals:
             reference = write_reference(folder, outcome.request, outcome.reference)
-        device = available_device(outcome.run.config)
         folder.write_json(
             f"{at}/outcome.json",
             {
@@ -176,7 +174,6 @@ class OutcomeFolder:
                 "cost": asdict(outcome.cost),
                 **({"preparation": asdict(spent)} if spent else {}),
                 **({"reads": sorted(outcome.reads)} if outcome.reads else {}),
-                **({} if device.type == "cpu" else {"device": str(device)}),
                 "trace": {k: v.tolist() for k, v in outcome.trace.items()},
                 "recovery": outcome.recovery and outcome.recovery.to_json(),
                 "info": dict(outcome.info),

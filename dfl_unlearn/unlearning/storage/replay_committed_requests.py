@@ -22,6 +22,7 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.ledger.entries import Attempt, LedgerEntry
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.rejected_attempts import Refusals
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.errors import InputFileError, RefusedError, ReplayDivergedError
 from dfl_unlearn.simulation.folder.commit_request import SKETCH, stored_state_digest
@@ -149,14 +150,13 @@ def compared_replay(
     refusals = Refusals()
     if attempt.get("refused"):
         refusals.note(np.flatnonzero(request.mask(run.data)), "")
-    with earlier_arithmetic(KERNELS not in attempt):
+    with on_run_device(run.config), earlier_arithmetic(KERNELS not in attempt):
         outcome = carried_out_again(
             run.replaced(refusals=refusals),
             request,
             protocol_of(known["protocol"]),
             ledger,
             keyed=False,  # the ledger knows the attempt already
-            host="device" not in known,
         )
     if ledger.head != charged.head:
         raise ReplayDivergedError(
