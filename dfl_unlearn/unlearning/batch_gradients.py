@@ -219,7 +219,7 @@ class _StackedGradients(StackedKernel):
         for depth, layer in enumerate(self._layers):
             acts.append(self._forward(theta, layer, depth, acts[-1]))
         plain = last.activation == "none"
-        slope = None if plain else activation_derivative(last, acts[-1])
+        slope = None if plain else activation_derivative(last.activation, acts[-1])
         _, delta = losses_and_output_gradients(
             self._loss, acts.pop(), self._labels[batch.index], batch.weights
         )

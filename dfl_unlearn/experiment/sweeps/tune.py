@@ -11,6 +11,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.key_value_format import distinguishing_settings_by_group
 from dfl_unlearn._core.tuning_record import TuningRecord, tuning_of, with_tuning
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.data.validation_split import with_validation_as_test
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError
@@ -59,6 +60,7 @@ from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 _GAPS = ("gap", "paired-gap")
 
 
+@reusing_data()
 def tune(
     topology: Any = "ring",
     data: Any = "digits",

@@ -212,6 +212,8 @@ class TuneResult:
             legend=chosen,
             notes=self.notes,
             split_at=7,
+            directions={},
+            best=[()],
         )
 
     def _notes(self, search: ProtocolSearch) -> Iterator[str]:
