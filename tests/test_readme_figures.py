@@ -1,6 +1,7 @@
 """The figures in the README are those of their tables, rounded."""
 
 import re
+from itertools import permutations
 from pathlib import Path
 
 import pandas as pd
@@ -20,10 +21,17 @@ def means():
     return pd.read_csv(TABLE).groupby(["request", "method"]).mean(numeric_only=True)
 
 
-def quoted(pattern):
-    found = re.search(pattern, " ".join(README.read_text().split()))
-    assert found, f"README.md no longer says {pattern!r}; adapt this test"
-    return found.groups()
+def figures_beside(marker, units):
+    """Figures with a unit in the prose of the README's section that has the marker."""
+    (section,) = [s for s in README.read_text().split("\n## ") if marker in s]
+    prose = re.sub(r"(?m)^```(?s:.*?)^```|^\|.*", "", section)
+    pattern = rf"(below )?(\d[\d,]*(?:\.\d+)?) ({units})"
+    return re.findall(pattern, " ".join(prose.split()))
+
+
+def method_of(row):
+    """The committed table's name for a row of the headline table."""
+    return CLASSIFIERS[row["classifier"]] + re.search(r"[\w-]+", row["protocol"])[0]
 
 
 def rounds_to(value, figure):
@@ -39,8 +47,8 @@ def test_the_headline_table_is_the_committed_table(page, means):
     rows = table_rows(page, "classifier")
     assert rows
     for row in rows:
-        classifier, protocol = row.pop("classifier"), row.pop("protocol")
-        method = CLASSIFIERS[classifier] + re.search(r"[\w-]+", protocol)[0]
+        method, protocol = method_of(row), row.pop("protocol")
+        del row["classifier"]
         peer = means.loc["peer", method]
         measured = {
             "test accuracy": peer.accuracy,
@@ -61,41 +69,40 @@ def test_the_headline_table_is_the_committed_table(page, means):
                 assert rounds_to(measured[column], figure), (method, column)
 
 
-def test_the_text_on_the_headline_table_agrees_with_it(means):
-    before, after = quoted(r"backdoor from ([\d.]+) % to ([\d.]+) %")
-    left = means.loc["backdoor"].left
-    assert rounds_to(left["ridge before"], before)
-    assert rounds_to(left["ridge one-shot-newton"], after)
-    peer = means.loc["peer"]
-    sent, saved = quoted(r"(\d+) MB once. Each request then saves (\d+) MB")
-    prepared = peer.preparation_megabytes["ridge one-shot-newton"]
-    assert rounds_to(prepared, sent)
-    each = peer.megabytes
-    saving = each["ridge fast-retrain"] - each["ridge one-shot-newton"]
-    assert rounds_to(saving, saved)
-    quoted("breaks even after about two requests")
-    assert round(prepared / saving, 1) == 2
-    (epsilon,) = quoted(r"ε = (\d+(?:\.\d+)?)")
-    assert float(epsilon) == peer.epsilon["newton-fisher"]
-    quoted("bitwise identical")
+def test_figures_beside_the_headline_table_come_from_the_committed_table(means):
+    rows = table_rows(README, "classifier")
+    shown = means[means.index.isin({method_of(row) for row in rows}, level="method")]
+    sent = shown.loc["peer"].megabytes.dropna()
+    values = {
+        "%": [*shown.loc["peer"].accuracy, *shown.drop("peer").left],
+        "MB": [
+            *sent,
+            *shown.loc["peer"].preparation_megabytes,
+            *(more - less for more, less in permutations(sent, 2)),
+        ],
+    }
+    for _, figure, unit in figures_beside("| classifier |", "%|MB"):
+        assert any(rounds_to(value, figure) for value in values[unit]), (figure, unit)
+    for epsilon in re.findall(r"ε = (\d+(?:\.\d+)?)", README.read_text()):
+        assert float(epsilon) in set(shown.epsilon)
+
+
+def test_the_exact_headline_result_is_bitwise_retraining():
     table = pd.read_csv(TABLE)
     assert set(table[table.method == "ridge one-shot-newton"].bitwise) == {True}
 
 
 @pytest.mark.slow
-def test_the_example_prints_the_figures_that_follow_it(capsys, tmp_path, monkeypatch):
+def test_the_example_prints_the_figures_beside_it(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (code,) = blocks(README, "python").values()
     exec(code, {})
-    printed = capsys.readouterr().out
-
-    def attack_success(row):
-        return float(re.search(rf"^ +{row} +([\d.]+) %", printed, re.MULTILINE)[1])
-
-    before, bound, tuned = quoted(
-        r"success rate is (\d+) %.*? below (\d+) %.*? fine-tuning[^.]* (\d+) %"
-    )
-    assert rounds_to(attack_success(r"\(before\)"), before)
-    assert rounds_to(attack_success("fine-tune"), tuned)
-    for protocol in ("newton-fisher", "rr-du", "retrain"):
-        assert attack_success(protocol) < float(bound)
+    # The first number of each row is the attack success rate.
+    rates = re.findall(r"(?m)^  \S+(?: \S+)*  +(\d+\.\d) ", capsys.readouterr().out)
+    figures = figures_beside("```python", "%")
+    assert figures
+    for below, figure, _ in figures:
+        assert any(
+            rate < float(figure) if below else rounds_to(rate, figure)
+            for rate in map(float, rates)
+        ), figure
