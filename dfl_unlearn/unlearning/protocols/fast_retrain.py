@@ -142,7 +142,7 @@ def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     peers.compute({i: m * cost.cost_per_sample for i, m in counts.items()})
     payload = cost.sums_bytes(per_class=False)
     gather_forget_set_at_requester(
-        peers.transport, counts, root, "retained samples", sums_bytes=payload
+        peers, counts, "retained samples", sums_bytes=payload
     )
     peers.compute({root: cost.solve})
     peers.adopt(peers.broadcast(root, theta.to(run.state.params.dtype)))
@@ -155,9 +155,7 @@ def _fit_lbfgs(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     objective = network_objective(run, peers.retain)
     zero = torch.zeros(run.model.size, dtype=torch.float64)
     target = protocol.tolerance * run.model.l2
-    path = correct_mean_model(
-        NewtonFisher(), peers, objective, zero, target=target, measures=True
-    )
+    path = correct_mean_model(NewtonFisher(), peers, objective, zero, target=target)
     if not path.residuals[-1] <= target:
         raise NumericalError(
             f"tolerance: must be at least the {path.residuals[-1] / run.model.l2:.3g} "

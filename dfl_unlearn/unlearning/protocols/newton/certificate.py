@@ -25,7 +25,10 @@ from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
-from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
+from dfl_unlearn.unlearning.protocols.newton.noise import (
+    ReleasePlan,
+    per_peer_ledger_notes,
+)
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     Correction,
     NewtonVariant,
@@ -55,10 +58,8 @@ def state_guarantee(
     """Calibrate the noise and word the certificate; raise above ``residual_cap``."""
     run, request = peers.run, peers.request
     bound = bound_kind_within_cap(variant, run, correction)
-    prior, plan = (
-        variant.prior_bound(run, request),
-        variant.planned_releases(run, correction),
-    )
+    prior = variant.prior_bound(run, request)
+    plan = variant.planned_releases(run, correction)
     assumptions = [
         *_assumptions(variant, peers, correction, bound),
         *secure_noise_assumptions(plan.release, plan.coordinates, of="the release"),
@@ -103,15 +104,25 @@ def bound_kind_within_cap(
         return "a_posteriori" if protocol.calibration == "oracle_residual" else "capped"
     if correction.distance == math.inf or protocol.assume_stationary:
         return "none"
-    if not near:
-        raise variant.cap_exceeded_error(correction)
+    if near:
+        problem = (
+            "must be at least 100 times the error of rounding the released model to "
+            f"{run.state.params.dtype}, got {protocol.residual_cap:g}; nothing was "
+            "sent. Train in float64"
+        )
+        evidence = (
+            f"rounding may move the model by {rounding:.3g}, but only {slack:.3g} is "
+            "reserved"
+        )
+    else:
+        problem = variant.cap_exceeded_text()
+        evidence = f"the bound on the distance is {correction.distance:.3g}"
+        if correction.summed:
+            evidence += f" after {len(correction.residuals) - 1} corrections"
     raise ResidualExceedsCapError(
-        "residual_cap: must be at least 100 times the error of rounding the released "
-        f"model to {run.state.params.dtype}, got {protocol.residual_cap:g}; nothing "
-        "was sent. Train in float64, or choose a larger cap for all requests in "
+        f"residual_cap: {problem}, or choose a larger cap for all requests in "
         f"advance; {HINDSIGHT}",
-        evidence=f"rounding may move the model by {rounding:.3g}, but only "
-        f"{slack:.3g} is reserved",
+        evidence=evidence,
     )
 
 
@@ -215,7 +226,7 @@ def _certificate(
         else ("public",),
         exposure=(
             *pre_request_exposure(run, request),
-            *variant.exposure(),
+            *variant.exposure(run, request),
             *(
                 [
                     "the corrected models before noise remain at the peers as secret "
@@ -234,6 +245,7 @@ def _certificate(
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in recovery batches stay empty) are treated as "
             "public",
+            *per_peer_ledger_notes(protocol),
             *variant.notes(run, request),
             *training_fault_notes(run),
             *([NOT_REPEATABLE] if secure else []),

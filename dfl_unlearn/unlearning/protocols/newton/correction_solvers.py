@@ -89,7 +89,7 @@ def correct_mean_model(
     start: Tensor,
     *,
     target: float | None,
-    measures: bool,
+    measures: bool = True,
     costs: SolverCosts | None = None,
 ) -> MeanCorrection:
     """Correct the mean model ``start``, shape ``(P,)``, and log the messages.
@@ -299,8 +299,7 @@ class _NewtonStepper:
                 sparsify=self._protocol.sparsify,
                 labels="model" if how == "diag_fisher" else "data",
             )
-            self._gradients += fisher.rows
-            self._log_all_reduce("fisher diagonal", len(fisher.values))
+            self._costs.all_reduce("fisher diagonal", len(fisher.values), fisher.rows)
             return -fisher.solve(gradient)
         blocks: BlockFisher | KfacFisher
         if how == "kfac":
@@ -316,8 +315,8 @@ class _NewtonStepper:
                 blocks=single_block(self._objective.model),
             )
         kinds = {"kfac": "kronecker factors", "block": "fisher blocks"}
-        self._gradients += blocks.rows
-        self._log_all_reduce(kinds.get(how, "fisher matrix"), blocks.num_floats)
+        kind = kinds.get(how, "fisher matrix")
+        self._costs.all_reduce(kind, blocks.num_floats, blocks.rows)
         return -blocks.solve(gradient)
 
     def _cg_step(self, objective: Objective, theta: Tensor, gradient: Tensor) -> Tensor:
@@ -343,12 +342,8 @@ class _NewtonStepper:
         objective, rows = self._objective, self._run.data.rows(self._request.requester)
         weights = np.zeros_like(objective.weights)
         weights[rows] = objective.weights[rows]
-        return Objective(
-            model=objective.model,
-            inputs=objective.inputs,
-            labels=objective.labels,
-            weights=weights * (objective.weights.sum() / weights.sum()),
-        )
+        scale = objective.weights.sum() / weights.sum()
+        return replace(objective, weights=weights * scale)
 
     def _lissa(self, theta: Tensor, gradient: Tensor, step: int) -> Tensor:
         """Return the step by the Neumann series."""

@@ -31,8 +31,6 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 
-_UNKNOWN = "bound before the correction: none is known "
-
 
 @dataclass(frozen=True, kw_only=True)
 class PriorBound:
@@ -47,10 +45,10 @@ class PriorBound:
         sentence: The bounds and the source of every constant, for the evidence.
     """
 
-    gradient: float
-    shift: float
-    newton: float
-    curvature: float
+    gradient: float = math.inf
+    shift: float = math.inf
+    newton: float = math.inf
+    curvature: float = math.inf
     sentence: str
 
     @property
@@ -76,13 +74,7 @@ def why_no_bound(run: TrainedRun) -> str:
 
 def infinite_bound(why: str) -> PriorBound:
     """Return an infinite bound whose sentence gives the reason."""
-    return PriorBound(
-        gradient=math.inf,
-        shift=math.inf,
-        newton=math.inf,
-        curvature=math.inf,
-        sentence=_UNKNOWN + why,
-    )
+    return PriorBound(sentence=f"bound before the correction: none is known {why}")
 
 
 def bound_after_one_newton_step(

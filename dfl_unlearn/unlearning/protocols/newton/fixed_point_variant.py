@@ -26,11 +26,6 @@ from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     infinite_bound,
     why_no_bound,
 )
-from dfl_unlearn.unlearning.protocols.newton.noise import (
-    ReleasePlan,
-    calibrate_release_noise,
-    per_peer_ledger_notes,
-)
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     FLOAT_BYTES,
     Correction,
@@ -88,13 +83,6 @@ class FixedPointVariant(NewtonVariant):
         """Return the Frobenius norm."""
         return float(rows.norm(dim=1).norm())
 
-    def planned_releases(
-        self, run: TrainedRun, correction: Correction | None = None
-    ) -> ReleasePlan:
-        """Return one release of N P numbers."""
-        shift, size = self.shift(run, correction), run.topology.n * run.model.size
-        return calibrate_release_noise(self.protocol, shift, coordinates=size)
-
     def add_noise(self, correction: Correction, release: Release) -> Tensor:
         """Release all models at once."""
         return release(correction.rows)
@@ -131,7 +119,7 @@ class FixedPointVariant(NewtonVariant):
             )
         ]
 
-    def exposure(self) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """List the messages between neighbours."""
         return (
             "the models and corrections that neighbours exchange are not noised: "
@@ -139,5 +127,5 @@ class FixedPointVariant(NewtonVariant):
         )
 
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Return only the ledger note, since no result is sent."""
-        return per_peer_ledger_notes(self.protocol)
+        """Return no note, since no result is sent."""
+        return ()

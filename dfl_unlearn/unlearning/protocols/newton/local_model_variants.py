@@ -18,7 +18,6 @@ from dfl_unlearn.engine.messages.transport import multiples_after_broadcast
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
     correction_weights,
@@ -27,11 +26,6 @@ from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import (
     GRADIENT_BOUND,
     MeanModelVariant,
-)
-from dfl_unlearn.unlearning.protocols.newton.noise import (
-    ReleasePlan,
-    calibrate_release_noise,
-    per_peer_ledger_notes,
 )
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     FLOAT_BYTES,
@@ -60,12 +54,8 @@ class _LocalModelsVariant(MeanModelVariant):
 
     def measures(self, run: TrainedRun) -> bool:
         """With ``assume_stationary``, measure only if a certificate is possible."""
-        wanted = not self.protocol.assume_stationary or self.can_be_certified()
+        wanted = not self.protocol.assume_stationary or self.recovery_keeps_guarantee
         return super().measures(run) and wanted
-
-    def can_be_certified(self) -> bool:
-        """Return whether the hyperparameters allow a certificate."""
-        return self.recovery_keeps_guarantee
 
     def aligned_models(self, peers: ProtocolContext) -> Tensor:
         """Return the models after the gossip rounds that ``align_to`` requires."""
@@ -85,15 +75,11 @@ class _LocalModelsVariant(MeanModelVariant):
         return models
 
     def weights(
-        self,
-        run: TrainedRun,
-        objective: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
+        self, peers: ProtocolContext, objective: Objective
     ) -> NDArray[np.float64]:
         """Return the multiple of the correction that each peer adds, ``(N,)``."""
-        protocol, start = self.protocol, self.starting_models(run).mean(0)
-        how = protocol.influence_weights
+        protocol, run, request, rng = self.protocol, peers.run, peers.request, peers.rng
+        how, start = protocol.influence_weights, self.starting_models(run).mean(0)
         held = multiples_after_broadcast(
             run.topology, request.requester, protocol.dissemination
         )
@@ -106,7 +92,7 @@ class _LocalModelsVariant(MeanModelVariant):
         assert mean.move is not None
         run, request, transport = peers.run, peers.request, peers.transport
         how = self.protocol.influence_weights
-        weights = self.weights(run, objective, request, peers.rng)
+        weights = self.weights(peers, objective)
         gradients, products = (objective.rows if how == "resolvent" else 0), 0
         if how == "exact":  # the replay and its derivative
             products = int(run.info.get("sample_gradients", 0))
@@ -154,21 +140,16 @@ class NoisedCorrectionVariant(_LocalModelsVariant):
         "observer of both is not covered"
     )
 
-    def can_be_certified(self) -> bool:
-        """Also require that the weights which scale the noise are public."""
-        return (
-            super().can_be_certified() and self.protocol.influence_weights == "uniform"
-        )
+    def measures(self, run: TrainedRun) -> bool:
+        """A certificate also needs the weights that scale the noise to be public."""
+        public = self.protocol.influence_weights == "uniform"
+        return super().measures(run) and (public or not self.protocol.assume_stationary)
 
     def weights(
-        self,
-        run: TrainedRun,
-        objective: Objective,
-        request: ForgetRequest,
-        rng: RngTree,
+        self, peers: ProtocolContext, objective: Objective
     ) -> NDArray[np.float64]:
         """Reject a weight that would leave a peer without noise."""
-        weights = super().weights(run, objective, request, rng)
+        weights = super().weights(peers, objective)
         if weights.min() <= 0:
             peer, how = int(weights.argmin()), self.protocol.influence_weights
             raise UnsupportedRequestError(
@@ -224,18 +205,6 @@ class IndependentNoiseVariant(_LocalModelsVariant):
     held = "its part of the correction"
     also_exposed = "; the correction sent to every peer is not noised either"
 
-    def planned_releases(
-        self, run: TrainedRun, correction: Correction | None = None
-    ) -> ReleasePlan:
-        """Return one release per peer; the joint observer sees them all."""
-        return calibrate_release_noise(
-            self.protocol,
-            self.shift(run, correction),
-            coordinates=run.model.size,
-            count=run.topology.n,
-            seen=run.topology.n if self.protocol.scope == "joint" else 1,
-        )
-
     def add_noise(self, correction: Correction, release: Release) -> Tensor:
         """Release every peer's model separately."""
         return torch.stack([release(row) for row in correction.rows])
@@ -265,7 +234,3 @@ class IndependentNoiseVariant(_LocalModelsVariant):
             ),
             *super().release_assumptions(run),
         ]
-
-    def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Also explain why the ledger records more than one peer's guarantee."""
-        return (*per_peer_ledger_notes(self.protocol), *super().notes(run, request))

@@ -190,7 +190,7 @@ class MeanModelVariant(NewtonVariant):
             )
         return assumptions
 
-    def exposure(self) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """List the all-reduced sums, unless the guarantee covers them."""
         if self.protocol.views:
             return ()
@@ -227,7 +227,7 @@ class FromZeroVariant(MeanModelVariant):
             "message reveals the forget set.",
         )
 
-    def exposure(self) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """Describe what the sums reveal about the retain set."""
         return (
             "sums over the retain set are not noised: combined with those of a later "

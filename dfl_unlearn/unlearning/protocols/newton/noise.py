@@ -26,6 +26,7 @@ from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.mechanisms import Mechanism
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_curve_of
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 
 _SAFE = 1 + 1e-9  # margin on secure noise, since sums of RDP curves round up
@@ -63,14 +64,15 @@ class ReleasePlan:
 
 
 def calibrate_release_noise(
-    protocol: NewtonFields,
-    shift: float,
-    *,
-    coordinates: int,
-    count: int = 1,
-    seen: int = 1,
+    protocol: NewtonFields, run: TrainedRun, shift: float
 ) -> ReleasePlan:
-    """Calibrate releases of sensitivity ``shift`` so that ``seen`` meet epsilon."""
+    """Return the releases of the table above, each of sensitivity ``shift``."""
+    coordinates, count = run.model.size, 1
+    if protocol.stacked:
+        coordinates *= run.topology.n
+    elif protocol.noise_placement == "independent":
+        count = run.topology.n
+    seen = count if protocol.scope == "joint" else 1  # these together meet epsilon
     method = protocol.calibration
     if method == "oracle_residual":
         method = "analytic"
@@ -91,7 +93,7 @@ def calibrate_release_noise(
 
 def per_peer_ledger_notes(protocol: NewtonFields) -> tuple[str, ...]:
     """Return the ledger note for per-peer noise under scope ``release``."""
-    if protocol.scope != "release":
+    if protocol.noise_placement != "independent" or protocol.scope != "release":
         return ()
     return (
         "the ledger accounts all peers' releases to every observer, as if all were "

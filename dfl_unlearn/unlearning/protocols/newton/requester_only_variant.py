@@ -36,7 +36,7 @@ reveal a norm.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -46,10 +46,9 @@ from torch import Tensor
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import MissingRecordError, ResidualExceedsCapError
+from dfl_unlearn.errors import MissingRecordError
 from dfl_unlearn.models.curvature.inverse_hessian_solvers import conjugate_gradient
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
@@ -122,22 +121,20 @@ class RequesterAloneVariant(NewtonVariant):
             ),
         ]
 
-    def exposure(self) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """Name the model that the correction starts from."""
         return (
             "the mean of all models, which the correction starts from, is known from "
             "before the request",
         )
 
-    def cap_exceeded_error(self, correction: Correction) -> ResidualExceedsCapError:
-        """Return an error that advises more training; no further step is possible."""
-        return ResidualExceedsCapError(
-            "residual_cap: the corrected model could not be shown to lie within "
+    def cap_exceeded_text(self) -> str:
+        """Advise more training; no further step is possible."""
+        return (
+            "the corrected model could not be shown to lie within "
             f"{self.protocol.residual_cap:g} of the exact minimizer on the retain "
             "set; nothing was sent. Train for more rounds or with a decaying "
-            "learning rate, use curvature='exact_cg', or choose a larger cap for all "
-            f"requests in advance; {HINDSIGHT}",
-            evidence=f"the bound on the distance is {correction.distance:.3g}",
+            "learning rate, use curvature='exact_cg'"
         )
 
 
@@ -166,15 +163,11 @@ def correct_from_owner_data_only(run: TrainedRun, request: ForgetRequest) -> Cor
         room = _uncorrected_bound(
             removal, parts, room, float(decay.norm()), request, data.owner
         )
-    n, total = run.topology.n, torch.stack([own, *others]).sum(0)
-    return Correction(
-        rows=(theta + step.move).expand(n, -1),
-        models=theta.expand(n, -1),
-        move=step.move,
-        weights=np.ones(n),
+    total = torch.stack([own, *others]).sum(0)
+    return replace(
+        Correction.common_step(run.topology.n, theta, step.move),
         distance=(residual + room) / model.l2 + rounding,
         residuals=(residual + float(total.norm()),),
-        summed=False,
         solver_residuals=step.residuals,
     )
 

@@ -1,5 +1,6 @@
 """Base class of the Newton/Fisher variants: correction, noise and certificate text."""
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,9 +13,8 @@ from torch import Tensor
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import UNNOISED
-from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import ResidualExceedsCapError, UnsupportedRequestError
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING_SHARE
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
@@ -61,11 +61,17 @@ class Correction:
     models: Tensor
     move: Tensor | None
     weights: NDArray[np.float64]
-    distance: float
-    residuals: tuple[float, ...]
-    summed: bool
+    distance: float = math.inf
+    residuals: tuple[float, ...] = ()
+    summed: bool = False
     solver_residuals: tuple[float, ...] = ()
     note: str = ""
+
+    @classmethod
+    def common_step(cls, n: int, start: Tensor, move: Tensor) -> "Correction":
+        """Return a step that all n peers take from one model, without a bound."""
+        rows, models = (start + move).expand(n, -1), start.expand(n, -1)
+        return cls(rows=rows, models=models, move=move, weights=np.ones(n))
 
 
 def check_view_scope_supported(run: TrainedRun) -> None:
@@ -140,8 +146,7 @@ class NewtonVariant(ABC):
         self, run: TrainedRun, correction: Correction | None = None
     ) -> ReleasePlan:
         """Return the releases; their cost is known without the correction."""
-        shift = self.shift(run, correction)
-        return calibrate_release_noise(self.protocol, shift, coordinates=run.model.size)
+        return calibrate_release_noise(self.protocol, run, self.shift(run, correction))
 
     def shift(self, run: TrainedRun, correction: Correction | None) -> float:
         """Return the sensitivity: the public cap, except for ``oracle_residual``."""
@@ -177,7 +182,7 @@ class NewtonVariant(ABC):
         """Describe how the bound on the distance was measured."""
 
     @abstractmethod
-    def exposure(self) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """List the correction's messages that the guarantee does not cover."""
 
     def observers_covered(
@@ -211,15 +216,12 @@ class NewtonVariant(ABC):
         how = self.protocol.dissemination
         return scaled_broadcast_notes(run, request.requester, how, self.held)
 
-    def cap_exceeded_error(self, correction: Correction) -> ResidualExceedsCapError:
-        """Return the error for a distance above ``residual_cap``."""
+    def cap_exceeded_text(self) -> str:
+        """Describe a distance above ``residual_cap``, and this variant's remedies."""
         protocol, spread = self.protocol, self.distance_includes
-        return ResidualExceedsCapError(
-            f"residual_cap: {protocol.newton_steps_max} corrections did not bring all "
-            f"models within {protocol.residual_cap:g} of their exact targets{spread}; "
-            "nothing was sent. Raise newton_steps_max, use curvature='exact_cg' and "
-            "noise_placement='broadcast_model', or choose a larger cap for all "
-            f"requests in advance; {HINDSIGHT}",
-            evidence=f"the bound on the distance is {correction.distance:.3g} after "
-            f"{len(correction.residuals) - 1} corrections",
+        return (
+            f"{protocol.newton_steps_max} corrections did not bring all models within "
+            f"{protocol.residual_cap:g} of their exact targets{spread}; nothing was "
+            "sent. Raise newton_steps_max, use curvature='exact_cg' and "
+            "noise_placement='broadcast_model'"
         )

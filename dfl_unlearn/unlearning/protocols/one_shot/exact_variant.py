@@ -24,10 +24,10 @@ from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
 
 def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statistics:
     """Give every peer the retrained model; return the reduced statistics."""
-    run, request, transport = peers.run, peers.request, peers.transport
+    run, request = peers.run, peers.request
     data, requester = run.data, request.requester
     sums, cost = RidgeSums(**statistics.shared), RidgeCost.of(data)
-    send_statistics_to_requester(transport, statistics, requester)
+    send_statistics_to_requester(peers, statistics)
     # X'X and X'Y are integer sums over samples, so subtraction is exact.
     if (
         sums.per_class
@@ -39,9 +39,8 @@ def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statis
         sums -= RidgeSums.of(data, request.mask(data), per_class=sums.per_class)
         counts = forget_counts_by_owner(run, request)
         if not gather_forget_set_at_requester(
-            transport,
+            peers,
             counts,
-            requester,
             sample_bytes=cost.sample_bytes,
             sums_bytes=cost.sums_bytes(sums.per_class),
         ):
@@ -50,7 +49,7 @@ def subtract_and_solve(peers: ProtocolContext, statistics: Statistics) -> Statis
     theta = solve_ridge(sums, peers.retain, run.model.l2).to(run.state.params.dtype)
     peers.compute({requester: cost.solve})
     reduced = Statistics(shared={"gram": sums.gram, "cross": sums.cross})
-    reduced = assign_statistics_holder(transport, reduced, request)
+    reduced = assign_statistics_holder(peers, reduced)
     peers.adopt(peers.broadcast(requester, theta))
     peers.state = replace(peers.state, round=run.config.rounds)
     return reduced

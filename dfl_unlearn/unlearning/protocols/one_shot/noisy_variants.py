@@ -4,17 +4,14 @@ Noise, ledger and certificate are those of ``newton-fisher``; only the
 correction differs.
 """
 
-import math
 from abc import abstractmethod
 from dataclasses import replace
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.rounds.global_objective import objective_sample_weights
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import (
@@ -22,7 +19,6 @@ from dfl_unlearn.engine.training.curvature_statistics import (
     label_sampling_uniforms,
     why_factors_replace_hessian,
 )
-from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.stored import newton_step
 from dfl_unlearn.models.curvature.stored.kfac_step import (
@@ -65,17 +61,10 @@ class StoredStatisticsVariant(NewtonVariant):
     contents = ""
     has_solver = False
 
-    def __init__(
-        self,
-        protocol: NewtonFields,
-        run: TrainedRun,
-        request: ForgetRequest,
-        statistics: Statistics,
-    ) -> None:
+    def __init__(self, protocol: NewtonFields, statistics: Statistics) -> None:
         """Store the release hyperparameters and the statistics."""
         super().__init__(protocol)
         self.statistics = statistics
-        self._exposure = statistics_exposure(run, request, self.contents)
 
     @abstractmethod
     def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
@@ -91,10 +80,10 @@ class StoredStatisticsVariant(NewtonVariant):
         """Return only the public: every peer received the statistics."""
         return ("public",)
 
-    def exposure(self) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """List the statistics and the model stored with them."""
         return (
-            *self._exposure,
+            *statistics_exposure(run, request, self.contents),
             "the reduced statistics include the model at which they were computed, "
             "which was trained on the forget set: an observer of them is not "
             "covered, and every later release spends this request's privacy budget "
@@ -122,7 +111,7 @@ class StoredHessianVariant(StoredStatisticsVariant):
         peers.compute({peers.request.requester: newton_step.newton_step_cost(model)})
         self._bound = step.distance
         return replace(
-            _correction_without_bound(peers.run, start, step.move),
+            Correction.common_step(peers.run.topology.n, start, step.move),
             distance=step.distance,
             residuals=(step.gradient_norm,),
         )
@@ -167,16 +156,12 @@ class StoredHessianVariant(StoredStatisticsVariant):
         counts = forget_counts_by_owner(run, request)
         each = newton_step.hessian_cost_per_sample(model)
         peers.compute({i: m * each for i, m in counts.items()})
-        gather_forget_set_at_requester(
-            peers.transport, counts, request.requester, sums_bytes=total.nbytes
-        )
+        gather_forget_set_at_requester(peers, counts, sums_bytes=total.nbytes)
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Report the bound after the single step, whether or not it met the cap."""
-        return replace(
-            super().prior_bound(run, request),
-            sentence=f"bound on the distance after the one step: {self._bound:.6g}",
-        )
+        sentence = f"bound on the distance after the one step: {self._bound:.6g}"
+        return PriorBound(sentence=sentence)
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Describe how the bound on the distance was measured."""
@@ -186,7 +171,7 @@ class StoredHessianVariant(StoredStatisticsVariant):
             f"set{'' if self.protocol.views else solver}; at most the cap"
         )
 
-    def exposure(self) -> tuple[str, ...]:
+    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """Add the solver's messages, unless the scope rules them out."""
         solver = (
             "if the bound of the single step exceeds the cap, the solver's "
@@ -194,17 +179,16 @@ class StoredHessianVariant(StoredStatisticsVariant):
             "information about the forget set: scope joint covers only the final "
             "models"
         )
-        return (*super().exposure(), *(() if self.protocol.views else (solver,)))
+        stored = super().exposure(run, request)
+        return stored if self.protocol.views else (*stored, solver)
 
-    def cap_exceeded_error(self, correction: Correction) -> ResidualExceedsCapError:
-        """Return the error for a distance above ``residual_cap``."""
+    def cap_exceeded_text(self) -> str:
+        """Advise the solver, unless it has failed too."""
         remedy = "Use scope='joint', which continues with the solver"
-        return ResidualExceedsCapError(
-            "residual_cap: the corrected model could not be shown to lie within "
+        return (
+            "the corrected model could not be shown to lie within "
             f"{self.protocol.residual_cap:g} of the exact minimizer; nothing was "
-            f"released. {remedy if self.protocol.views else 'Use retrain'}, or choose "
-            f"a larger cap for all requests in advance; {HINDSIGHT}",
-            evidence=f"the bound on the distance is {correction.distance:.3g}",
+            f"released. {remedy if self.protocol.views else 'Use retrain'}"
         )
 
 
@@ -217,13 +201,11 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         """Subtract the forget set's factors, at the point of the stored ones."""
         run, request = peers.run, peers.request
         data, config, shared = run.data, run.config, self.statistics.shared
-        forgotten, requester = request.mask(data), request.requester
+        forgotten = request.mask(data)
         # Choosing the damping needs every forgotten sample.
         size = data.store.inputs[0].nbytes + data.store.labels[0].nbytes
         counts = forget_counts_by_owner(run, request)
-        gather_forget_set_at_requester(
-            peers.transport, counts, requester, sample_bytes=size
-        )
+        gather_forget_set_at_requester(peers, counts, sample_bytes=size)
         weights = shared["weights"].numpy()
         self._forget = replace(objective, weights=np.where(forgotten, weights, 0.0))
         left = torch.from_numpy(np.where(forgotten, 0.0, weights))
@@ -246,7 +228,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
             step_sizes=_summed_learning_rates(run),
         )
         peers.compute({peers.request.requester: self._factors.work + work})
-        correction = _correction_without_bound(run, start, move)
+        correction = Correction.common_step(run.topology.n, start, move)
         if why := why_factors_replace_hessian(run.model):
             note = (
                 f"one-shot-newton took the heuristic Kronecker-factored step: {why}. "
@@ -296,9 +278,7 @@ def continue_with_solver(
     run, start = peers.run, step.models[0]
     peers.broadcast(peers.request.requester, step.rows[0])
     target = protocol.residual_cap * run.model.l2
-    path = correct_mean_model(
-        protocol, peers, objective, step.rows[0], target=target, measures=True
-    )
+    path = correct_mean_model(protocol, peers, objective, step.rows[0], target=target)
     return replace(
         step,
         rows=path.theta.expand_as(step.rows),
@@ -317,19 +297,3 @@ def _summed_learning_rates(run: TrainedRun) -> float:
     config, local = run.config, run.config.local
     rates = sum(local.rate(t, config.rounds) for t in range(config.rounds))
     return rates * float(local.per_round(run.data.sizes).mean())
-
-
-def _correction_without_bound(
-    run: TrainedRun, start: Tensor, move: Tensor
-) -> Correction:
-    """Return a step that all peers take, without a bound."""
-    n = run.topology.n
-    return Correction(
-        rows=(start + move).expand(n, -1),
-        models=start.expand(n, -1),
-        move=move,
-        weights=np.ones(n),
-        distance=math.inf,
-        residuals=(),
-        summed=False,
-    )

@@ -194,15 +194,14 @@ class OneShotNewton(SupportAttributes):
                     "'view_joint'; a message without noise is needed: leave it out"
                 )
         if stored.statistics_kind(run.model) != "ridge":
-            checks.check_run_request_and_budget(
-                self._variant(run, request, statistics), run, request
-            )
+            variant = self._variant(run.model, statistics)
+            checks.check_run_request_and_budget(variant, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity to which the noise will be calibrated."""
         if stored.statistics_kind(run.model) == "ridge":
             return 0.0
-        variant = self._variant(run, request, stored.Statistics(shared={}))
+        variant = self._variant(run.model, stored.Statistics(shared={}))
         return variant.planned_releases(run).sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
@@ -219,17 +218,17 @@ class OneShotNewton(SupportAttributes):
             reduced = subtract_and_solve(peers, statistics)
             fields: dict[str, Any] = {"certificate": ridge_certificate(run, request)}
         else:
-            variant = self._variant(run, request, statistics)
+            variant = self._variant(run.model, statistics)
             reduced, fields = correct_at_requester(peers, variant)
         own = reduced.to_personal_state(peers.state, peers.retain, request.requester)
         return peers.outcome(personal=own, preparation=cost, **fields)
 
     def _variant(
-        self, run: TrainedRun, request: ForgetRequest, statistics: stored.Statistics
+        self, model: FlatModel, statistics: stored.Statistics
     ) -> StoredStatisticsVariant:
-        convex = stored.statistics_kind(run.model) == "hessian"
+        convex = stored.statistics_kind(model) == "hessian"
         kind = StoredHessianVariant if convex else StoredFactorsVariant
-        return kind(self.release(run.model), run, request, statistics)
+        return kind(self.release(model), statistics)
 
     def _as_newton_fisher(self, default_cap: float) -> NewtonFisher:
         return NewtonFisher(
@@ -248,10 +247,10 @@ def correct_at_requester(
     peers: ProtocolContext, variant: StoredStatisticsVariant
 ) -> tuple[stored.Statistics, dict[str, Any]]:
     """Execute one-shot Newton; return the reduced statistics and the diagnostics."""
-    protocol, request = variant.protocol, peers.request
+    protocol = variant.protocol
     objective = network_objective(peers.run, peers.retain)
     # 1, 2. g and H become sums over the retain set, of which no sample is read.
-    send_statistics_to_requester(peers.transport, variant.statistics, request.requester)
+    send_statistics_to_requester(peers, variant.statistics)
     variant.subtract_forget_set(peers, objective)
     with checks.redact_solver_errors(protocol, peers.run):
         # 3. theta = point - H^-1 g, with a bound on its distance to the minimizer.
@@ -260,7 +259,7 @@ def correct_at_requester(
         too_far = not correction.distance <= protocol.residual_cap
         if too_far and variant.has_solver and not protocol.views:
             correction = continue_with_solver(protocol, peers, objective, correction)
-    reduced = assign_statistics_holder(peers.transport, variant.statistics, request)
+    reduced = assign_statistics_holder(peers, variant.statistics)
     # 5. theta + N(0, sigma^2 I), where sigma hides any shift up to residual_cap.
     statement = state_guarantee(variant, peers, correction)
     certificate, gaussian = statement.certificate, statement.plan.release

@@ -13,15 +13,16 @@ from itertools import pairwise
 import networkx as nx
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.curvature_statistics import Statistics
+from dfl_unlearn.unlearning.context import ProtocolContext
 
 
 def send_statistics_to_requester(
-    transport: Transport, statistics: Statistics, requester: int
+    peers: ProtocolContext, statistics: Statistics
 ) -> None:
     """Send statistics reduced by an earlier request to the current requester."""
+    transport, requester = peers.transport, peers.request.requester
     if statistics.holder not in (None, requester):
         graph = transport.topology.graph
         for edge in pairwise(nx.shortest_path(graph, statistics.holder, requester)):
@@ -29,9 +30,8 @@ def send_statistics_to_requester(
 
 
 def gather_forget_set_at_requester(
-    transport: Transport,
+    peers: ProtocolContext,
     counts: Mapping[int, int],
-    requester: int,
     kind: str = "forgotten samples",
     *,
     sample_bytes: int | None = None,
@@ -44,6 +44,7 @@ def gather_forget_set_at_requester(
     aggregated on the way; None marks a form that is not sufficient. Returns whether
     sums were sent, which happens if they take fewer bytes.
     """
+    transport, requester = peers.transport, peers.request.requester
     others = [owner for owner in counts if owner != requester]
     if not others:
         return False
@@ -63,16 +64,12 @@ def gather_forget_set_at_requester(
     return summed
 
 
-def assign_statistics_holder(
-    transport: Transport, reduced: Statistics, request: ForgetRequest
-) -> Statistics:
+def assign_statistics_holder(peers: ProtocolContext, reduced: Statistics) -> Statistics:
     """Store reduced statistics at the requester, or at a neighbour if it leaves."""
-    holder = request.requester
-    if request.leaves:
-        holder = min(transport.topology.graph.neighbors(holder))
-        transport.send(
-            request.requester, holder, "reduced statistics", _nbytes(reduced)
-        )
+    holder = requester = peers.request.requester
+    if peers.request.leaves:
+        holder = min(peers.transport.topology.graph.neighbors(requester))
+        peers.transport.send(requester, holder, "reduced statistics", _nbytes(reduced))
     return replace(reduced, holder=holder)
 
 
