@@ -152,7 +152,7 @@ def test_every_release_of_a_walk_is_float64(fields, releases_later):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_adam_takes_the_steps_of_torch(dtype):
     draws = torch.Generator().manual_seed(0)
-    theta, rule = torch.zeros(2, 3, dtype=dtype), Adam(0.01, 3)
+    theta, rule = torch.zeros(2, 3, dtype=dtype), Adam(0.01)
     leaf = theta.clone().requires_grad_()
     theirs = torch.optim.Adam([leaf], lr=0.01)
     for _ in range(70):
@@ -164,7 +164,7 @@ def test_adam_takes_the_steps_of_torch(dtype):
 
 
 def test_the_moment_of_a_dead_unit_never_becomes_subnormal():
-    rule, zero = Adam(0.01, 1), torch.zeros(1)
+    rule, zero = Adam(0.01), torch.zeros(1)
     rule.step(zero, torch.ones(1))
     for _ in range(1000):
         rule.step(zero, zero)

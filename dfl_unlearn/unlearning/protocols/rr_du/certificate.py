@@ -60,28 +60,16 @@ from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
 )
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
-from dfl_unlearn.unlearning.protocols.rr_du.variants import RrDuVariant, choose_variant
+from dfl_unlearn.unlearning.protocols.rr_du.variants import (
+    PublishedNoiseVariant,
+    RrDuVariant,
+    choose_variant,
+)
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     training_fault_notes,
 )
 
 _VIEW: Literal["view_joint"] = "view_joint"
-_AFTER_THE_STEP = (
-    Assumption(
-        name="sensitivity of the optimizer step",
-        value="no bound",
-        source="set",
-        state="violated",
-        note="the noise is calibrated to the clipped ascent, which Adam rescales",
-    ),
-    Assumption(
-        name="noise on the optimizer state",
-        value=0.0,
-        source="set",
-        state="violated",
-        note="Adam's moments travel with the token and reveal the ascent",
-    ),
-)
 _SAFE = 1 + 1e-9  # margin on the noise, since sums of squares may round down
 
 
@@ -140,27 +128,18 @@ class Claim:
             *secure_noise_assumptions(visit, size, of="visits"),
         ]
         if protocol.certify == "retrain" and start.noise_std == 0:
-            assumptions.append(
-                Assumption(
-                    name="noise of the start",
-                    value=0.0,
-                    source="set",
-                    state="violated",
-                    note="the token starts from a model trained on the forget set",
-                )
-            )
+            why = "the token starts from a model trained on the forget set"
+            assumptions.append(_violated("noise of the start", 0.0, why))
         if sensitivity > 0 and visit.noise_std == 0 and visits:
-            assumptions.append(
-                Assumption(
-                    name="noise of visits",
-                    value=0.0,
-                    source="set",
-                    state="violated",
-                    note="they read the forget set",
-                )
-            )
+            why = "they read the forget set"
+            assumptions.append(_violated("noise of visits", 0.0, why))
         if protocol.noise_enters == "step":
-            assumptions += _AFTER_THE_STEP
+            why = "the noise is calibrated to the clipped ascent, which Adam rescales"
+            assumptions.append(
+                _violated("sensitivity of the optimizer step", "no bound", why)
+            )
+            why = "Adam's moments travel with the token and reveal the ascent"
+            assumptions.append(_violated("noise on the optimizer state", 0.0, why))
         assumptions += variant.noise_assumptions(visit.noise_std)
         return cls(
             protocol=protocol,
@@ -198,14 +177,6 @@ class Claim:
         return None
 
     @property
-    def has_ledger_entries(self) -> bool:
-        """Whether the ledger gets any entry."""
-        visits = (
-            self.per_visit_noise_std > 0 or self.noiseless_visit_release is not None
-        )
-        return self.initial_noise_std > 0 or (visits and self.visits > 0)
-
-    @property
     def mu(self) -> float:
         """Ratio of sensitivity to noise over all releases; inf without noise."""
         return walk_mu(
@@ -231,7 +202,9 @@ class Claim:
     @property
     def uses_secure_noise(self) -> bool:
         """Whether there is noise and it comes from the operating system."""
-        return self.protocol.noise_mode == "secure" and self.has_ledger_entries
+        noised_visits = self.visit.noise_std > 0 and self.visits > 0
+        noised = self.start.noise_std > 0 or noised_visits
+        return self.protocol.noise_mode == "secure" and noised
 
     def check_budget(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Raise if the walk would exceed the privacy budget; spends nothing."""
@@ -360,7 +333,7 @@ class Claim:
 
         For the published noise, epsilon is only nominal.
         """
-        if self.variant.nominal:
+        if isinstance(self.variant, PublishedNoiseVariant):
             return self.protocol.epsilon, None
         if self.mu == math.inf:
             return None, None
@@ -400,6 +373,11 @@ class Claim:
                 f"that of each of {self.visits} visits {self.per_visit_noise_std:.3g}"
             )
         return tuple(notes)
+
+
+def _violated(name: str, value: float | str, why: str) -> Assumption:
+    """Return an assumption that the hyperparameters violate."""
+    return Assumption(name=name, value=value, source="set", state="violated", note=why)
 
 
 def _later_steps_assumption(
@@ -448,16 +426,25 @@ def calibrate_walk_releases(
 ) -> tuple[GaussianRelease, GaussianRelease]:
     """Return the initial and per-visit releases, calibrated to public values."""
     protocol, visits = variant.protocol, len(route.visits) - 1
+    retrain, costly = protocol.certify == "retrain", sensitivity > 0 and visits > 0
+    # If start and visits both have nonzero sensitivity, each gets half of mu^2.
+    halves = math.sqrt(2) if retrain and costly else 1.0
     if protocol.noise_mode == "secure":
-        return _calibrate_secure_releases(
-            protocol, run.model.size, shift, sensitivity, visits
+        scale = gaussian_noise_std(protocol.epsilon, protocol.delta, 1.0, "rdp") * _SAFE
+        given, size = protocol.release_noise_std if retrain else 0.0, run.model.size
+        per_visit = scale * halves * math.sqrt(visits)
+        return (
+            _secure_release(shift, given, scale * halves, size),
+            _secure_release(sensitivity, protocol.visit_noise_std, per_visit, size),
         )
     scale = gaussian_noise_std(protocol.epsilon, protocol.delta, 1.0) * _SAFE
-    costly = sensitivity > 0 and visits > 0
-    start, visit = variant.noise_stds(run, route, shift, sensitivity, scale)
+    start = shift * scale * halves
+    visit = sensitivity * scale * halves * math.sqrt(visits)
+    if isinstance(variant, PublishedNoiseVariant):
+        visit = variant.visit_noise_std(run, route)
     if protocol.segment_subsampling is not None and costly:
         visit = _subsampled_visit_noise(protocol, shift, start, sensitivity, visits)
-    if protocol.release_noise_std is not None and protocol.certify == "retrain":
+    if protocol.release_noise_std is not None and retrain:
         start = protocol.release_noise_std
     if protocol.visit_noise_std is not None:
         visit = protocol.visit_noise_std
@@ -471,29 +458,15 @@ def calibrate_walk_releases(
     )
 
 
-def _calibrate_secure_releases(
-    protocol: RrDuFields, size: int, shift: float, sensitivity: float, visits: int
-) -> tuple[GaussianRelease, GaussianRelease]:
-    """Return the initial and per-visit releases on grids, calibrated by RDP."""
-    scale = gaussian_noise_std(protocol.epsilon, protocol.delta, 1.0, "rdp") * _SAFE
-    retrain = protocol.certify == "retrain"
-    halves = math.sqrt(2) if retrain and sensitivity > 0 and visits > 0 else 1.0
-
-    def release(
-        sensitivity: float, given: float | None, multiplier: float
-    ) -> GaussianRelease:
-        if given is None:
-            return GaussianRelease.on_grid(
-                sensitivity=sensitivity, noise_multiplier=multiplier, coordinates=size
-            )
-        return GaussianRelease(sensitivity=sensitivity, noise_std=given, mode="secure")
-
-    return (
-        release(shift, protocol.release_noise_std if retrain else 0.0, scale * halves),
-        release(
-            sensitivity, protocol.visit_noise_std, scale * halves * math.sqrt(visits)
-        ),
-    )
+def _secure_release(
+    sensitivity: float, noise_std: float | None, multiplier: float, size: int
+) -> GaussianRelease:
+    """Return a release on a grid; ``multiplier`` applies without a ``noise_std``."""
+    if noise_std is None:
+        return GaussianRelease.on_grid(
+            sensitivity=sensitivity, noise_multiplier=multiplier, coordinates=size
+        )
+    return GaussianRelease(sensitivity=sensitivity, noise_std=noise_std, mode="secure")
 
 
 def _subsampled_visit_noise(

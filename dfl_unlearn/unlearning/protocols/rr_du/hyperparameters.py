@@ -1,7 +1,7 @@
 """Hyperparameters of randomized-restart decentralized unlearning (RR-DU)."""
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.bounds.network_dp import CYFFERS_KAPPA
@@ -143,34 +143,25 @@ class RrDuFields(UnlearningProtocol):
         wrong = InvalidHyperparameterError
         check_epsilon_and_delta(self.epsilon, self.delta)
         check_choices(self, RrDuFields)
-        if self.restart_probability is not None:
-            validate.number(
-                restart_probability=self.restart_probability,
-                above=0,
-                at_most=1,
-                error=wrong,
-            )
+        restart = self._given("restart_probability")
+        validate.number(**restart, above=0, at_most=1, error=wrong)
         validate.integer(
             local_batches=self.local_batches, at_least=1, at_most=100_000, error=wrong
         )
-        for name in ("hops", "max_visits"):
-            if getattr(self, name) is not None:
-                validate.integer(
-                    at_least=1,
-                    at_most=1_000_000,
-                    error=wrong,
-                    **{name: getattr(self, name)},
-                )
+        counts = self._given("hops", "max_visits")
+        validate.integer(**counts, at_least=1, at_most=1_000_000, error=wrong)
         validate.number(lazy=self.lazy, at_least=0, below=1, error=wrong)
         for name in ("max_visit_weight", "learning_rate", "noise_constant"):
             validate.number(above=0, error=wrong, **{name: getattr(self, name)})
-        for name in ("clip_norm", "radius", "public_radius", "residual_cap"):
-            if getattr(self, name) is not None:
-                validate.number(above=0, error=wrong, **{name: getattr(self, name)})
-        for name in ("release_noise_std", "visit_noise_std"):
-            if getattr(self, name) is not None:
-                validate.number(at_least=0, error=wrong, **{name: getattr(self, name)})
+        norms = self._given("clip_norm", "radius", "public_radius", "residual_cap")
+        validate.number(**norms, above=0, error=wrong)
+        noise = self._given("release_noise_std", "visit_noise_std")
+        validate.number(**noise, at_least=0, error=wrong)
         self._check_combinations()
+
+    def _given(self, *names: str) -> dict[str, Any]:
+        """Return those of some optional hyperparameters that are not None."""
+        return {name: x for name in names if (x := getattr(self, name)) is not None}
 
     def _check_combinations(self) -> None:
         if self.alignment == "lightweight" and self.clip_norm is None:

@@ -48,15 +48,14 @@ class Adam:
 
     vectors: ClassVar[int] = 3
 
-    def __init__(self, rate: float, size: int) -> None:
+    def __init__(self, rate: float) -> None:
         """Start without moments."""
         self._rate, self._steps = rate, 0
-        self._size = size
 
     def step(self, theta: Tensor, direction: Tensor) -> Tensor:
         """Return the step to subtract from the model."""
         if not self._steps:
-            self._moments = direction.new_zeros(2, *theta.shape[:-1], self._size)
+            self._moments = direction.new_zeros(2, *theta.shape)
         self._steps += 1
         first, second = self._moments
         first.mul_(0.9).add_(direction, alpha=0.1)

@@ -5,7 +5,7 @@ depend on the data, so the number of visits is known when the noise is calibrate
 """
 
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, lru_cache, partial
 from itertools import pairwise
 from typing import Literal
@@ -80,13 +80,11 @@ class Route:
         if self.faulty is not None or len(self.visits) <= visits:
             return self
         end = int(self.visits[visits])
-        return Route(
-            source=self.source,
+        return replace(
+            self,
             holders=self.holders[:end],
             restarted=self.restarted[:end],
             acts=self.acts[:end],
-            weights=self.weights,
-            law=self.law,
         )
 
     def send(
@@ -113,13 +111,11 @@ class Route:
             return np.array([h.messages for h in self.faulty.hops], dtype=np.int64)
         way = cache(partial(shortest_path, transport.topology))
         for t, (here, there) in enumerate(pairwise(self.holders.tolist()), start=1):
-            if here == there:
-                transport.work(work[t : t + 1], np.array([there]))
-                continue
-            path = way(here, there) if self.restarted[t] else [here, there]
-            for i, j in pairwise(path):
-                transport.send(i, j, "token", payload_bytes)
-            messages[t] = len(path) - 1
+            if here != there:
+                path = way(here, there) if self.restarted[t] else [here, there]
+                for i, j in pairwise(path):
+                    transport.send(i, j, "token", payload_bytes)
+                messages[t] = len(path) - 1
             transport.work(work[t : t + 1], np.array([there]))
         return messages
 
@@ -174,10 +170,9 @@ def sample_token_route(
         holders = np.array([h.holder for h in faulty.hops], dtype=np.int64)
         restarted = np.array([h.restarted for h in faulty.hops], dtype=np.bool_)
     acts = np.ones(len(holders), dtype=np.bool_)
-    if natural_visit == "relay":
-        acts = restarted | (holders != source)
     acting = law.copy()
     if natural_visit == "relay":
+        acts = restarted | (holders != source)
         acting[source] = restart  # how often the source acts
     weights = np.ones(topology.n)
     if importance:

@@ -1,4 +1,4 @@
-"""Variants of RR-DU: the initial-distance bound, noise and certificate text of each.
+"""Variants of RR-DU: the initial-distance bound, start and certificate text of each.
 
 Delta_0 is a public bound on the distance between the token's starting model and a model
 that never had the forget set.
@@ -37,18 +37,16 @@ _LEARNS_AGAIN = (
 
 
 class RrDuVariant(ABC):
-    """A bound on the initial distance; by default start and visits split the budget.
+    """A bound on the initial distance, and the start that it allows.
 
     Attributes:
         protocol: The hyperparameters.
         needs_record: Whether training must have recorded its residual.
-        nominal: Whether epsilon is only the requested value rather than computed.
         compares_with: Description of the reference, for the certificate.
         ball: Radius of the ball onto which the model is projected before noise, if any.
     """
 
     needs_record = False
-    nominal = False
     compares_with = (
         "the exact minimizer on the retain set, after the same noise and random "
         "walk, not a finite retraining run"
@@ -63,22 +61,6 @@ class RrDuVariant(ABC):
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[float, list[Assumption]]:
         """Return Delta_0 and its assumptions; raise if it does not hold."""
-
-    def noise_stds(
-        self,
-        run: TrainedRun,
-        route: Route,
-        shift: float,
-        sensitivity: float,
-        scale: float,
-    ) -> tuple[float, float]:
-        """Return the initial and per-visit noise; ``scale`` is for sensitivity 1.
-
-        If both have nonzero sensitivity, each gets half of the budget's mu^2.
-        """
-        visits = len(route.visits) - 1
-        halves = math.sqrt(2) if sensitivity > 0 and visits > 0 else 1.0
-        return shift * scale * halves, sensitivity * scale * halves * math.sqrt(visits)
 
     def noise_assumptions(self, visit_noise: float) -> list[Assumption]:
         """Return the assumptions added by the calibration."""
@@ -133,12 +115,7 @@ class PublicBallVariant(RrDuVariant):
         assert self.ball is not None
         diameter = 2 * self.ball * (1 + _BALL_ROUNDING)
         return diameter, [
-            Assumption(
-                name="residual cap (Delta_0)",
-                value=diameter,
-                source="set",
-                note="public; the initial noise is calibrated to this bound only",
-            ),
+            _public_cap(diameter),
             Assumption(
                 name="ball of the start",
                 value=self.ball,
@@ -207,30 +184,16 @@ class VerifiedBoundVariant(RrDuVariant):
         constants: list[Assumption] = []
         cap = self.protocol.residual_cap
         if cap is None:
-            bound, source = _gradient_bound(run, request)
-            constants += source
+            bound, constants = _gradient_bound(run, request)
             cap = removal.worst_case_norm(run.data, request, bound) / model.l2
-        constants = [
-            *strong_convexity_assumptions(model),
-            *constants,
-            Assumption(
-                name="residual cap (Delta_0)",
-                value=cap,
-                source="set",
-                note="public; the initial noise is calibrated to this bound only",
-            ),
-        ]
-        if not self.measures(run):
-            return cap, [
-                *constants,
-                Assumption(
-                    name="distance of the start",
-                    value="no bound",
-                    source="estimated",
-                    note="assumed within the cap; no bound is known for this model",
-                ),
-            ]
-        return cap, [*constants, _measure_initial_distance(run, request, removal, cap)]
+        if self.measures(run):
+            distance = _measure_initial_distance(run, request, removal, cap)
+        else:
+            distance = _unbounded_distance(
+                "assumed within the cap; no bound is known for this model"
+            )
+        convexity = strong_convexity_assumptions(model)
+        return cap, [*convexity, *constants, _public_cap(cap), distance]
 
 
 class AssumedBoundVariant(RrDuVariant):
@@ -275,48 +238,21 @@ class TranscriptOnlyVariant(RrDuVariant):
             )
         ]
 
-    def noise_stds(
-        self,
-        run: TrainedRun,
-        route: Route,
-        shift: float,
-        sensitivity: float,
-        scale: float,
-    ) -> tuple[float, float]:
-        """Spend the whole budget on the visits."""
-        return 0.0, sensitivity * scale * math.sqrt(len(route.visits) - 1)
-
 
 class PublishedNoiseVariant(RrDuVariant):
     """``calibration="lamri_view"``: the paper's noise, without a guarantee."""
-
-    nominal = True
 
     def cap(
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[float, list[Assumption]]:
         """Return 0 and an assumption stating that the start is not covered."""
-        return 0.0, [
-            Assumption(
-                name="distance of the start",
-                value="no bound",
-                source="estimated",
-                note="the published noise does not cover it",
-            )
-        ]
+        return 0.0, [_unbounded_distance("the published noise does not cover it")]
 
-    def noise_stds(
-        self,
-        run: TrainedRun,
-        route: Route,
-        shift: float,
-        sensitivity: float,
-        scale: float,
-    ) -> tuple[float, float]:
-        """Return no noise at the start, and the published formula for visits."""
+    def visit_noise_std(self, run: TrainedRun, route: Route) -> float:
+        """Return the published formula for visits; the start has no noise."""
         protocol, n = self.protocol, run.topology.n
         assert protocol.clip_norm is not None
-        return 0.0, lamri_noise_std(
+        return lamri_noise_std(
             protocol.clip_norm,
             protocol.epsilon,
             protocol.delta,
@@ -339,6 +275,21 @@ class PublishedNoiseVariant(RrDuVariant):
                 "its full privacy loss",
             )
         ]
+
+
+def _public_cap(cap: float) -> Assumption:
+    return Assumption(
+        name="residual cap (Delta_0)",
+        value=cap,
+        source="set",
+        note="public; the initial noise is calibrated to this bound only",
+    )
+
+
+def _unbounded_distance(why: str) -> Assumption:
+    return Assumption(
+        name="distance of the start", value="no bound", source="estimated", note=why
+    )
 
 
 def _measure_initial_distance(

@@ -85,7 +85,7 @@ class WalkSchedule:
         """Return a fresh step rule."""
         if self.origin is None:
             if protocol.optimizer == "adam":
-                return Adam(protocol.learning_rate, run.model.size)
+                return Adam(protocol.learning_rate)
             return ConstantRate(protocol.learning_rate)
         weights = self.origin[: run.model.num_parameters]
         sizes = weights[weights != 0].abs()
@@ -95,7 +95,7 @@ class WalkSchedule:
             _OF_A_WEIGHT * float(sizes.median()),
             _OF_TRAINING * run.config.local.learning_rate,
         )
-        return Adam(rate, run.model.size)
+        return Adam(rate)
 
     def factor(self, done: float) -> float:
         """Return the step multiplier after the fraction ``done`` of the walk.
