@@ -14,16 +14,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._core.arrays import as_float_inputs, gather_rows_as_floats
+from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.accounting.noise.clip_and_add_noise import clip_rows
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
-from dfl_unlearn.engine.kernels.batched_linear_mlp import (
-    StackedKernel,
-    activation_derivative,
-    losses_and_output_gradients,
-    stacked_parameter_view,
-)
+from dfl_unlearn.engine.kernels.batched_linear_mlp import StackedKernel
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.engine.kernels.loops.gradient_check import LOOPS
@@ -187,11 +182,11 @@ class BatchGradients:
         return LOOPS.get(name, ModuleGradient)(model, self._row)
 
     @cached_property
-    def _stacked(self) -> "_StackedGradients":
+    def _stacked(self) -> StackedKernel:
         stack, store = self._stack, self._store
         assert stack is not None
         rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None)
-        return _StackedGradients(
+        return StackedKernel(
             stack, rule, inputs=store.inputs, labels=store.labels, dtype=self.dtype
         )
 
@@ -204,32 +199,3 @@ class BatchGradients:
             labels=store.labels,
             weights=np.ones(len(store)),
         )
-
-
-class _StackedGradients(StackedKernel):
-    """The forward and backward passes of the ``stacked`` kernel, without its step."""
-
-    @np.errstate(all="ignore")  # a diverged model is rejected with the outcome
-    def gradients(self, params: Tensor, batch: Batch) -> Tensor:
-        """Return the gradients of k weighted batches; both tensors are ``(k, P)``."""
-        theta, last = params.numpy(), self._layers[-1]
-        x = self._buffer("x", 0, (batch.index.size, self._inputs.shape[1]))
-        gather_rows_as_floats(self._inputs, batch.index.reshape(-1), x)
-        acts = [x.reshape(*batch.index.shape, -1)]
-        for depth, layer in enumerate(self._layers):
-            acts.append(self._forward(theta, layer, depth, acts[-1]))
-        plain = last.activation == "none"
-        slope = None if plain else activation_derivative(last.activation, acts[-1])
-        _, delta = losses_and_output_gradients(
-            self._loss, acts.pop(), self._labels[batch.index], batch.weights
-        )
-        if slope is not None:
-            delta *= slope
-        deltas = self._layer_output_gradients(theta, acts, delta)
-        gradient = np.empty(theta.shape, dtype=theta.dtype)
-        for layer, d, inputs in zip(self._layers, deltas, acts, strict=True):
-            weight = stacked_parameter_view(gradient, layer.weight)
-            np.matmul(d.transpose(0, 2, 1), inputs, out=weight)
-            if layer.bias is not None:
-                d.sum(axis=1, out=stacked_parameter_view(gradient, layer.bias))
-        return torch.from_numpy(gradient)

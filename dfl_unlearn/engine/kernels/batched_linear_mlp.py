@@ -69,26 +69,7 @@ class StackedKernel(StoreKernel):
                 ~batch.idle, params, batch, rates, scale, velocity
             )
         theta = params.numpy()
-        k, slots = batch.index.shape
-        rows = batch.index.reshape(-1)
-        x = self._buffer("x", 0, (k * slots, self._inputs.shape[1]))
-        gather_rows_as_floats(self._inputs, rows, x)
-        acts: list[Floats] = [x.reshape(k, slots, -1)]
-        for depth, layer in enumerate(self._layers):
-            acts.append(self._forward(theta, layer, depth, acts[-1]))
-        labels = self._labels[rows].reshape(k, slots)
-        last = self._layers[-1]
-        slope = (
-            None
-            if last.activation == "none"
-            else activation_derivative(last.activation, acts[-1])
-        )
-        loss, delta = losses_and_output_gradients(
-            self._loss, acts.pop(), labels, batch.weights
-        )
-        if slope is not None:
-            delta *= slope
-        deltas = self._layer_output_gradients(theta, acts, delta)
+        loss, acts, deltas = self._backpropagate(theta, batch)
         if self._rule.clip_norm is not None:
             self._clip_per_sample(acts, deltas, batch.weights)
         factor = scale if velocity is not None else scale * rates
@@ -105,14 +86,7 @@ class StackedKernel(StoreKernel):
             v *= shrink.astype(self._dtype)[:, None]
             v += (decay * moving).astype(self._dtype)[:, None] * theta
         gradient = self._buffer("g", 0, theta.shape)
-        for layer, d, inputs in zip(self._layers, deltas, acts, strict=True):
-            np.matmul(
-                d.transpose(0, 2, 1),
-                inputs,
-                out=stacked_parameter_view(gradient, layer.weight),
-            )
-            if layer.bias is not None:
-                np.sum(d, axis=1, out=stacked_parameter_view(gradient, layer.bias))
+        self._parameter_gradients(acts, deltas, out=gradient)
         if velocity is None:
             theta -= gradient
         else:
@@ -123,6 +97,15 @@ class StackedKernel(StoreKernel):
             return loss, np.sqrt(squares)
         # The deltas include the learning rate, which is 0 for an idle peer.
         return loss, np.sqrt(squares) / np.where(rates > 0, rates, 1.0)
+
+    @np.errstate(all="ignore")  # a diverged model is rejected by the caller
+    def gradients(self, params: Tensor, batch: Batch) -> Tensor:
+        """Return the data gradients of k batches; both tensors are ``(k, P)``."""
+        theta = params.numpy()
+        _, acts, deltas = self._backpropagate(theta, batch)
+        gradient = np.empty(theta.shape, dtype=theta.dtype)
+        self._parameter_gradients(acts, deltas, out=gradient)
+        return torch.from_numpy(gradient)
 
     def _step_of_some(
         self,
@@ -146,6 +129,37 @@ class StackedKernel(StoreKernel):
             for slot, stepped in zip(slots, rows, strict=True):
                 slot[some] = stepped.numpy()
         return loss, norms
+
+    def _backpropagate(
+        self, theta: Floats, batch: Batch
+    ) -> tuple[NDArray[np.float64], list[Floats], list[Floats]]:
+        """Return the losses, and each layer's input and output gradient."""
+        k, slots = batch.index.shape
+        rows, last = batch.index.reshape(-1), self._layers[-1]
+        x = self._buffer("x", 0, (k * slots, self._inputs.shape[1]))
+        gather_rows_as_floats(self._inputs, rows, x)
+        acts: list[Floats] = [x.reshape(k, slots, -1)]
+        for depth, layer in enumerate(self._layers):
+            acts.append(self._forward(theta, layer, depth, acts[-1]))
+        labels = self._labels[rows].reshape(k, slots)
+        plain = last.activation == "none"
+        slope = None if plain else activation_derivative(last.activation, acts[-1])
+        loss, delta = losses_and_output_gradients(
+            self._loss, acts.pop(), labels, batch.weights
+        )
+        if slope is not None:
+            delta *= slope
+        return loss, acts, self._layer_output_gradients(theta, acts, delta)
+
+    def _parameter_gradients(
+        self, acts: list[Floats], deltas: list[Floats], *, out: Floats
+    ) -> None:
+        """Write the gradients of all weights and biases into ``out``, ``(k, P)``."""
+        for layer, d, inputs in zip(self._layers, deltas, acts, strict=True):
+            weight = stacked_parameter_view(out, layer.weight)
+            np.matmul(d.transpose(0, 2, 1), inputs, out=weight)
+            if layer.bias is not None:
+                d.sum(axis=1, out=stacked_parameter_view(out, layer.bias))
 
     def _forward(
         self, theta: Floats, layer: LinearLayer, depth: int, x: Floats
