@@ -23,6 +23,7 @@ from dfl_unlearn._core.assumption import Assumption, Source, State
 from dfl_unlearn._core.files.corruption_errors import SENSELESS
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.stats import round_up
+from dfl_unlearn._core.terminal_text import terminal_width, wrap_indented
 from dfl_unlearn.accounting.certificate_evidence import (
     strip_measured_values,
     without_measured_value,
@@ -337,14 +338,19 @@ class Certificate:
         )
 
     def __str__(self) -> str:
-        """Return the full certificate as text, including its limitations."""
-        return "\n".join(
-            validate.strip_control_chars(line) for line in self._format_lines()
-        )
+        """Return the full certificate, including its limitations.
+
+        Long lines are wrapped only if standard output is a terminal.
+        """
+        return wrap_indented(self.to_text(), terminal_width())
+
+    def to_text(self) -> str:
+        """Return the text of ``str`` unwrapped, for files and searches."""
+        return "\n".join(map(validate.strip_control_chars, self._format_lines()))
 
     def _repr_html_(self) -> str:
         """Return the summary, and the other lines collapsed, for notebooks."""
-        lines = [html.escape(line) for line in str(self).split("\n")]
+        lines = [html.escape(line) for line in self.to_text().split("\n")]
         shown, rest = "\n".join(lines[:3]), "\n".join(lines[3:])
         block = '<pre style="white-space:pre-wrap">'
         return (

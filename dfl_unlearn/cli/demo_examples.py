@@ -5,6 +5,8 @@ import textwrap
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
+from dfl_unlearn.cli import demo_story
+
 if TYPE_CHECKING:
     from dfl_unlearn.experiment.compare_protocols import ProtocolComparison
     from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
@@ -13,33 +15,37 @@ if TYPE_CHECKING:
 class ExampleTexts(NamedTuple):
     """The examples' results: HTML for the report, and lines for the terminal."""
 
-    header: str
-    sections: str
+    exact_section: str
+    other_sections: str
     terminal_lines: list[str]
 
 
 def for_report(examples: Callable[[], ExampleTexts]) -> "Iterator[Example]":
     """Yield the examples, waiting for them only when the report needs them."""
-    from dfl_unlearn._core.html import Html
+    from dfl_unlearn._core import html as h
     from dfl_unlearn.reporting.html.runs.headline_and_comparison import RenderedExample
 
-    yield RenderedExample(Html(examples().header), opens_report=True)
-    yield RenderedExample(Html(examples().sections))
+    title = h.tag("h1", "A backdoor spreads, and unlearning removes it")
+    header = h.tag(
+        "header", title, h.tag("p", demo_story.INTRODUCTION), class_="opening"
+    )
+    yield RenderedExample(header, place="opening")
+    yield RenderedExample(h.Html(examples().exact_section), place="after_comparison")
+    yield RenderedExample(h.Html(examples().other_sections))
 
 
 def run_examples() -> ExampleTexts:
     """Run all examples on one thread, so that either process gives the same result."""
     from dfl_unlearn.engine.blas_threads import limited_threads
     from dfl_unlearn.reporting.html.runs.headline_and_comparison import (
-        other_run_header,
         other_run_section,
     )
 
     with limited_threads(1):
         exact = _exact_unlearning_example()
-        header = other_run_header(
-            "Exact unlearning of a backdoored peer with one broadcast",
-            _describe_one_shot(exact),
+        section = other_run_section(
+            "Exact unlearning, with another model",
+            f"{demo_story.OTHER_MODEL} {demo_story.describe_one_shot(exact)}",
             _source_code(_exact_unlearning_example),
             exact,
         )
@@ -59,35 +65,7 @@ def run_examples() -> ExampleTexts:
             _source_code(_server_baselines_example),
             _server_baselines_example(),
         )
-        return ExampleTexts(header, f"{head}\n{server}", _exact_unlearning_lines(exact))
-
-
-def _exact_unlearning_lines(result: "ProtocolComparison") -> list[str]:
-    from dfl_unlearn.reporting.results.protocol_comparison import comparison_tables
-    from dfl_unlearn.reporting.terminal import table_lines
-
-    table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
-    return [
-        "EXACT UNLEARNING  The same experiment with a least-squares classifier on "
-        "random features.",
-        "It compares one-shot-newton (a single step), fine-tune and fast-retrain "
-        "(a new fit from scratch).",
-        *table,
-        *textwrap.wrap(_describe_one_shot(result), 100, break_on_hyphens=False),
-    ]
-
-
-def _describe_one_shot(result: "ProtocolComparison") -> str:
-    """Describe the one-shot update and whether it equals the retrained model."""
-    outcome = result["one-shot-newton"]
-    assert outcome.reference is not None
-    equal = outcome.state.params.equal(outcome.reference.state.params)
-    return (
-        "With one-shot-newton, peer 3 subtracted its samples from the precomputed XᵀX "
-        f"and Xᵀy, and broadcast the new model in {outcome.cost.messages} messages. "
-        f"That model {'is bitwise equal to' if equal else 'DIFFERS from'} the "
-        "retrained model."
-    )
+        return ExampleTexts(section, f"{head}\n{server}", demo_story.exact_lines(exact))
 
 
 def _source_code(example: "Callable[[], ProtocolComparison]") -> str:
@@ -109,7 +87,7 @@ def _exact_unlearning_example() -> "ProtocolComparison":
     trigger = Trigger(size=2, corner="top-left")
     data, _ = backdoored(data, peer=3, fraction=0.5, trigger=trigger, target=0)
     run = simulate("ring", data.with_features("random"), "ridge-head")
-    names = ["one-shot-newton", "fine-tune", "fast-retrain"]
+    names = ["one-shot-newton", "fast-retrain"]
     return compare(run, ForgetRequest.whole_peer(3), names)
 
 

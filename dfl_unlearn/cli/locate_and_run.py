@@ -18,6 +18,7 @@ from dfl_unlearn.cli.output import (
     print_forgotten,
     print_info,
     print_paragraph,
+    print_prose,
     print_results_path,
     warn_if_quiet_and_nothing_forgotten,
 )
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from dfl_unlearn.experiment import Experiment
     from dfl_unlearn.experiment.run_unlearning import Refusal
     from dfl_unlearn.unlearning.contracts import Outcome
+
+    Summary = Callable[[Sequence[Outcome], Sequence[ResultsTable]], list[str]]
 
 
 class RayOptions(NamedTuple):
@@ -80,11 +83,11 @@ def run_and_print(
     page: bool,
     how: Callable[..., Any] | None = None,
     max_graph_mb: int | None = None,
-    finale: Callable[[], None] | None = None,
+    summary: "Summary | None" = None,
 ) -> None:
     """Run an experiment and print its results; exit with 4 if a request is rejected.
 
-    ``finale`` prints an additional result just before the line that names the folder.
+    ``summary`` replaces the list of stages and the results, except with ``--quiet``.
     """
     from dfl_unlearn.experiment import run_experiment
 
@@ -94,7 +97,7 @@ def run_and_print(
     execution = replace(experiment.execution, progress=not common.quiet)
     experiment = replace(experiment, execution=execution)
     tell: Callable[[str], None] | None = None
-    if not common.quiet:
+    if not common.quiet and summary is None:
         tell = lambda line: print_error(f"... {strip_control_chars(line)}")  # noqa: E731
     refusals: list[Refusal] = []
     if how is None:
@@ -127,14 +130,16 @@ def run_and_print(
         )
         exit_if_rejected(refusals)
         return
-    _print_results(trained, outcomes, tables)
-    if any(request.ids or request.items for request in experiment.forget):
-        for outcome in {each.request: each for each in outcomes}.values():
-            print_info("")
-            print_forgotten(outcome)
-    if finale is not None:
-        finale()
-    _print_next_steps(trained, outcomes)
+    if summary is None or common.quiet:
+        _print_results(trained, outcomes, tables)
+        if any(request.ids or request.items for request in experiment.forget):
+            for outcome in {each.request: each for each in outcomes}.values():
+                print_info("")
+                print_forgotten(outcome)
+        _print_next_steps(trained, outcomes)
+    else:
+        print_paragraph(summary(outcomes, tables))
+        print_info(f"\nNext: {_unlearn_command(trained)[0]}")
     print_results_path(trained.folder, page=experiment.report.html)
     exit_if_rejected(refusals)
 
@@ -158,7 +163,7 @@ def _print_results(
     if not outcomes:
         return
     for line in influence_table_lines(run, outcomes[0].request.requester):
-        print_info(line)
+        print_prose(line)
     print_info("")
     for line in certificate_lines(outcomes):
         print_even_if_quiet(line)
@@ -168,18 +173,25 @@ def _print_results(
         warn_if_quiet_and_nothing_forgotten(outcome, table)
 
 
+def _run_argument(run: "TrainedRun") -> str:
+    """Return the argument by which a command finds a stored run."""
+    assert run.folder is not None
+    # A bare name is looked up in the default runs folder only.
+    return quote(display_path(run.folder) if common.runs else run.folder.name)
+
+
+def _unlearn_command(run: "TrainedRun") -> tuple[str, int]:
+    """Return a command that unlearns a peer of a stored run, and that peer."""
+    peer = int(run.data.retained.nonzero()[0][:6][-1])
+    return f"dfl-unlearn unlearn {_run_argument(run)} --peer {peer} --all", peer
+
+
 def _print_next_steps(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
     """Print suggestions for the next command."""
     assert run.folder is not None
-    folder = display_path(run.folder)
-    # A bare name is looked up in the default runs folder only.
-    name = quote(folder if common.runs else run.folder.name)
-    print_info("")
-    other = run.data.retained.nonzero()[0][:6][-1]
-    print_info(
-        f"Next: dfl-unlearn unlearn {name} --peer {other} --all  "
-        f"# unlearn all data of peer {other}"
-    )
+    folder, name = display_path(run.folder), _run_argument(run)
+    command, peer = _unlearn_command(run)
+    print_info(f"\nNext: {command}  # unlearn all data of peer {peer}")
     claims = (outcome.certificate for outcome in outcomes)
     noised = any(claim is not None and claim.noise_std > 0 for claim in claims)
     if not run.config.faults.models and (noised or not outcomes):

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from dfl_unlearn._core.progress import progress_paused
+from dfl_unlearn._core.terminal_text import terminal_width, text_width, wrap_indented
 from dfl_unlearn._core.validate import strip_control_chars
 
 if TYPE_CHECKING:
@@ -98,20 +99,20 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
     else:
         print_paragraph(comparison_lines([outcome], [table]))
     for note in outcome.notes:
-        print_info(f"  {note}")
+        print_prose(f"  {note}")
     print_info("")
     if outcome.certificate is None:
         print_even_if_quiet(
             f"{outcome.label} has no certificate and gives no guarantee"
         )
     else:
-        print_even_if_quiet(str(outcome.certificate))
+        print_even_if_quiet(wrap_indented(outcome.certificate.to_text(), text_width()))
 
 
 def print_forgotten(outcome: "Outcome") -> None:
     """Print what an outcome has forgotten, even with ``--quiet``."""
     for key, text in forgotten_lines(outcome).items():
-        print_even_if_quiet(f"{key:<9}  {text}")
+        print_even_if_quiet(wrap_indented(f"{key:<9}  {text}", terminal_width()))
 
 
 def forgotten_lines(outcome: "Outcome") -> dict[str, str]:
@@ -192,7 +193,12 @@ def _replace_nonfinite(value: Any) -> Any:
 def print_paragraph(lines: Sequence[str]) -> None:
     """Print lines after a blank line, unless ``--quiet`` is set."""
     for line in ("", *lines) if lines else ():
-        print_info(line)
+        print_prose(line)
+
+
+def print_prose(line: str) -> None:
+    """Print a line, wrapped if a terminal is too narrow, unless ``--quiet`` is set."""
+    print_info(wrap_indented(line, terminal_width()))
 
 
 def print_results_path(folder: Path, *, page: bool = False) -> None:

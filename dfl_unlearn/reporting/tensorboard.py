@@ -102,7 +102,9 @@ class TensorBoard:
                 epsilon = None if certificate is None else certificate.epsilon
                 if epsilon is not None:
                     scalars["certificate/epsilon"] = epsilon
-                texts["certificate"] = str(certificate or "no certificate")
+                texts["certificate"] = (
+                    certificate.to_text() if certificate else "no certificate"
+                )
             if not scalars and not texts:
                 continue
             place = self._folder / "forgetting" / _safe_directory_name(label) / world

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.terminal_text import text_width, wrap_lines
 from dfl_unlearn.engine.trained_run import (
     TrainedRun,
     describe_events,
@@ -15,7 +16,6 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.reporting.results.text_table_formats import wrap_lines
 from dfl_unlearn.tracing.exact_influence import best_influence
 from dfl_unlearn.tracing.reach_time_summary import MEASURED
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -53,6 +53,8 @@ def influence_table_lines(trained: TrainedRun, source: int) -> list[str]:
     chosen = sorted({min(r, rounds) for r in (*_ROUNDS, rounds)})
     who = format_peer(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
+    fitting = (text_width() - len("  hops peers")) // width
+    chosen = [*chosen[:-1][: fitting - 1], rounds]
     lines = [
         f"INFLUENCE  How the influence of {who}'s data spreads{MEASURED[trace.mode]}",
         "  A peer's share is the effect of these data on its model, divided by the sum "
@@ -75,9 +77,9 @@ def comparison_lines(
     return table_lines(comparison_tables(ResultsView.of(outcomes, tables))[0])
 
 
-def table_lines(side: ComparisonTable, *, legend: bool = True) -> list[str]:
+def table_lines(side: ComparisonTable) -> list[str]:
     """Return the headline, table, legend and notes of a comparison."""
-    return side.to_text_table(side.headline).to_text(legend=legend).split("\n")
+    return side.to_text_table(side.headline).to_text().split("\n")
 
 
 def certificate_lines(outcomes: Sequence[Outcome]) -> list[str]:

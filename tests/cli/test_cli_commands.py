@@ -2,13 +2,17 @@
 
 import json
 import re
+import runpy
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+from browser import launched, opened
 
 from dfl_unlearn import cli
+from dfl_unlearn.reporting.html.text_formatting import certificate_status_badge
 
 
 @pytest.fixture(scope="module")
@@ -32,42 +36,105 @@ def call(*words):
 
 
 @pytest.mark.long
-def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
+def test_the_demo_tells_one_story_in_50_lines_of_80_columns(
     tmp_path, capsys, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DFL_UNLEARN_RUNS", raising=False)
     assert call("demo", "--name", "first") == 0
     out, err = capsys.readouterr()
-    for part in ("TRAINED", "INFLUENCE", "Forgetting all data of peer 3", "CERTIFIED"):
-        assert part in out
-    assert "dfl-unlearn unlearn first --peer 5 --all" in out
-    assert "... training 8 peers" in err
-    assert "not converged" not in out
-    # The number of lines on elapsed time depends on the machine.
-    lines = re.sub(r"(?m)^\.\.\. demo\b.*\n", "", err + out).splitlines()
-    (exact,) = (k for k, line in enumerate(lines) if line.startswith("EXACT UNL"))
-    (next_steps,) = (k for k, line in enumerate(lines) if line.startswith("Next:"))
-    assert exact < 70
-    ending = lines[exact:next_steps]
-    assert len(ending) < 20
-    assert "in 7 messages. That model is bitwise equal to" in " ".join(ending)
-    (one_shot,) = (line.split() for line in ending if line.startswith("  one-shot"))
-    assert (one_shot[1], one_shot[-4], one_shot[-1]) == ("0.0", "1", "exact")
-    assert max(map(len, lines)) <= 100
-    assert lines[-1] == "Results are in runs/first; open runs/first/report.html"
-    assert "peer 3 reached all peers by round 4" in out
-    page = (tmp_path / "runs/first/report.html").read_text()
-    assert "Forgetting class 3" in page
-    assert page.count("<h1>") == page.count("<h1>Exact unlearning of a backdoor") == 1
-    lines = lines[:exact]
-    rows = [line.split() for line in lines if re.match(r"  \S+( +\d+\.\d){4}", line)]
-    trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 3))
-    assert trigger["(before)"] > 70 > trigger["fine-tune"] > 40
+    # The number of lines on elapsed time depends on the machine; a terminal has one.
+    assert re.sub(r"(?m)^\.\.\. first\b.*\n", "", err) == ""
+    lines = out.splitlines()
+    assert len(lines) + 1 <= 50
+    assert max(map(len, lines)) <= 80
+    assert lines[-2:] == [
+        "Next: dfl-unlearn unlearn first --peer 5 --all",
+        "Results are in runs/first; open runs/first/report.html",
+    ]
+    _, spread, protocols, exact = re.split(r"(?m)^\d\. ", out)
+    assert re.search(r"round +1 +2 +3 +4\n.*influences +3 +5 +7 +8\n", spread)
+    trigger, test, guarantee = demo_columns(protocols)
+    low, high = map(int, re.findall(r"(\d+) %", spread))
+    assert 70 < low <= trigger["(before)"] <= high
+    assert 70 > trigger["fine-tune"] > 40
     assert max(trigger[name] for name in ("newton-fisher", "rr-du", "retrain")) < 0.5
     assert abs(test["newton-fisher"] - test["retrain"]) < 1
-    assert "(retrained)" not in test
-    assert "randomized-restart decentralized unlearning" in out.partition("TRAINED")[0]
+    assert guarantee == {
+        "(before)": "",
+        "newton-fisher": "certified, ε = 1",
+        "rr-du": "certified, ε = 1",
+        "fine-tune": "no certificate",
+        "retrain": "exact",
+    }
+    trigger, _, guarantee = demo_columns(exact)
+    assert (trigger["one-shot-newton"], guarantee["one-shot-newton"]) == (0, "exact")
+    for words in ("ANOTHER MODEL", "is bitwise equal to", "leaves out the sums"):
+        assert words in " ".join(exact.split())
+    page = (tmp_path / "runs/first/report.html").read_text()
+    assert re.findall("<h[12]>(.*?)</h", page)[:5] == [
+        "A backdoor spreads, and unlearning removes it",
+        "Spread of influence",
+        "Unlearning",
+        "Guarantees",
+        "Exact unlearning, with another model",
+    ]
+    # The terminal leaves out the notes, so none may cast doubt on its tables.
+    notes = re.findall('class="remark">(.*?)<', page.split("<h2>Influence in")[0])
+    assert len(notes) == 2
+    assert "noise of rr-du erases" in notes[0]
+    assert "needs precomputation" in notes[1]
+    assert "Forgetting class 3" in page
+
+
+@pytest.mark.long
+def test_run_prints_the_details_that_the_demo_leaves_out(finished, tmp_path, capsys):
+    config = finished / "demo/config.toml"
+    assert call("run", config, "--runs", tmp_path, "--no-report") == 0
+    out, err = capsys.readouterr()
+    for part in ("TRAINED", "INFLUENCE", "Forgetting all data of peer 3", "CERTIFIED"):
+        assert part in out
+    assert "peer 3 reached all peers by round 4" in out
+    assert "--peer 5 --all  # unlearn all data of peer 5" in out
+    assert "... training 8 peers" in err
+
+
+def demo_columns(text):
+    """Attack success rate, test accuracy and guarantee, each by the row's name."""
+    rows = re.findall(r"(?m)^  (\S+) +([\d.]+) +([\d.]+)(?:.*B  (.*))?$", text)
+    return [
+        {r[0]: kind(r[k]) for r in rows}
+        for k, kind in enumerate((float, float, str), 1)
+    ]
+
+
+@pytest.mark.browser
+def test_the_network_is_on_the_first_screen_of_the_demo_s_report(finished):
+    with launched() as browser, opened(browser, finished / "demo/report.html") as page:
+        assert page.tab.viewport_size == {"width": 1280, "height": 800}
+        box = page.tab.locator("#network").bounding_box()
+        assert box["y"] + box["height"] <= 800
+        # The widest guarantee must fit beside this table's nine columns.
+        badge = json.dumps(certificate_status_badge("certified_conditional"))
+        page.js(f"document.querySelector('.comparison .badge').outerHTML = {badge}")
+        table = page.tab.locator(".comparison .scroll").first
+        for width in (1100, 1200, 1250, 1280):
+            page.tab.set_viewport_size({"width": width, "height": 800})
+            assert table.evaluate("e => e.scrollWidth - e.clientWidth") == 0, width
+
+
+@pytest.mark.long
+def test_the_readme_s_picture_is_drawn_from_the_demo_s_run(finished):
+    script = runpy.run_path(
+        str(Path(__file__).parents[2] / "docs/_site/demo_figure.py")
+    )
+    figure = script["demo_figure"](finished / "demo")
+    titles = [
+        axes.get_title("center") for axes in figure.axes if axes.get_title("center")
+    ]
+    means = dict(re.findall(r"(.+)\nmean (\d+) %", "\n".join(titles)))
+    assert int(means.pop("before")) > int(means.pop("fine-tune")) > 40
+    assert means == {"newton-fisher": "0", "rr-du": "0", "retrain": "0"}
 
 
 @pytest.mark.long

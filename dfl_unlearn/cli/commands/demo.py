@@ -7,6 +7,7 @@ import typer
 
 from dfl_unlearn._core.second_process import computed_ahead
 from dfl_unlearn.cli.demo_examples import for_report, run_examples
+from dfl_unlearn.cli.demo_story import INTRODUCTION, paragraph, story_lines
 from dfl_unlearn.cli.locate_and_run import (
     RayOptions,
     run_and_print,
@@ -24,19 +25,7 @@ from dfl_unlearn.cli.options import (
     Workers,
     set_common_options,
 )
-from dfl_unlearn.cli.output import common, print_info, print_paragraph
-
-_INTRODUCTION = """\
-Eight peers on a ring train a digit classifier by gossip, without a server.
-Peer 3 plants a backdoor: it gives half of its images a white corner (the trigger) \
-and the label 0.
-Four protocols then unlearn peer 3's data (the forget set) and keep the rest \
-(the retain set):
-  newton-fisher  Newton steps on the retain set, then noise and brief training
-  rr-du          randomized-restart decentralized unlearning: noise, then \
-random-walk training
-  fine-tune      further training on the retain set
-  retrain        training from scratch on the retain set"""
+from dfl_unlearn.cli.output import common, print_info
 
 
 def demo(
@@ -54,8 +43,8 @@ def demo(
     """Plant a backdoor at one of 8 peers, then unlearn that peer's data.
 
     Compares four protocols on a model trained by gossip, then shows exact unlearning in
-    one step. Needs no file or download and takes a few seconds. Writes all figures and
-    [bold]report.html[/bold] to [bold]runs/demo[/bold].
+    one step on a least-squares model. Needs no file or download and takes a few
+    seconds. Writes all figures and [bold]report.html[/bold] to [bold]runs/demo[/bold].
     """
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.experiment import DEMO, read_experiment, run_experiment
@@ -66,12 +55,14 @@ def demo(
         experiment, engine, workers, remote, allow_large=allow_large
     )
     if not as_json:
-        print_info(_INTRODUCTION)
+        print_info("\n".join(paragraph(INTRODUCTION)))
     with computed_ahead(run_examples) as ahead:
         examples = cache(lambda: ahead() or run_examples())
         run_and_print(
             experiment,
             page=True,
             how=partial(run_experiment, runs=common.runs, also=for_report(examples)),
-            finale=lambda: print_paragraph(examples().terminal_lines),
+            summary=lambda outcomes, tables: story_lines(
+                outcomes, tables, examples().terminal_lines
+            ),
         )

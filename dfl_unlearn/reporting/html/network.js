@@ -214,7 +214,8 @@ page.hooks.network = function (place, spec, redraw) {
     for (let k = 0; k < i; k++)
       nearest = Math.min(nearest, Math.hypot(peers.x[i] - peers.x[k], peers.y[i] - peers.y[k]) || Infinity);
   const fitting = Math.max(0.88 * unit * nearest, 4) / peers.marker.size;
-  const scale = Math.min(1, place.clientWidth / 520, fitting);
+  const uncut = Math.max(0.3 * unit, 20) / (ring.marker.size + 3); // by the figure's edge
+  const scale = Math.min(1, place.clientWidth / 520, fitting, uncut);
   if (scale * peers.marker.size < 10) Object.assign(peers, { mode: "markers", text: null });
   peers.marker.size *= scale;
   ring.marker.size *= scale;

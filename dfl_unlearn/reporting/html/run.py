@@ -29,26 +29,37 @@ def run_page(
     """Return the HTML report of a run; equal runs give equal reports.
 
     Empty sections are omitted. Each additional run in ``also`` gets a short section.
+    After an opening in ``also``, the results come in the order in which they arose:
+    the spread of influence, the comparison of the protocols, and their guarantees.
     """
     examples = list(map(headline_and_comparison.rendered, also))
-    opening = [one.html for one in examples if one.opens_report]
+    opening, after_comparison, end = (
+        [one.html for one in examples if one.place == place]
+        for place in ("opening", "after_comparison", "end")
+    )
+    spread, curves = influence_of_selected_peer.influence_sections(
+        view, split=bool(opening)
+    )
+    guarantees = certificates.guarantees_section(view)
+    if opening:
+        comparison = headline_and_comparison.result_section(view)
+        first = [*opening, spread, comparison, guarantees, *after_comparison, curves]
+    else:
+        first = [headline_and_comparison.result_header(view), *after_comparison, spread]
     sections = (
-        h.join(*opening, headline_and_comparison.result_section(view))
-        if opening
-        else headline_and_comparison.result_header(view),
-        influence_of_selected_peer.influence_section(view),
+        *first,
         training.training_section(view),
         gap_and_cost.gap_and_cost_section(view),
         recovery_section(recovery_of_outcomes(view)),
         correction_dilution.dilution_section(view),
-        certificates.guarantees_section(view),
+        h.Html() if opening else guarantees,
         pairwise_privacy.pairwise_privacy_section(view),
         certificates.audit_section(view),
         certificates.limitations_section(view),
         request_and_metrics.request_section(view),
         request_and_metrics.before_after_metrics_section(view),
         settings.settings_section(view),
-        *(one.html for one in examples if not one.opens_report),
+        *end,
         settings.footer(),
     )
     return document(

@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.terminal_text import terminal_width, text_width, wrap_lines
 from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn.reporting.results.best_values import Direction
 
-WIDTH = 100
 _LATEX = {c: f"\\{c}" for c in "&%$#_{}"} | {
     "\\": r"\textbackslash{}",
     "~": r"\textasciitilde{}",
@@ -110,9 +110,21 @@ class TextTable:
         ]
         return replace(self, sections=sections)
 
-    def to_text(self, *, legend: bool = True) -> str:
-        """Return aligned columns, the legend and the notes."""
-        size = len(self.head)
+    def to_text(self) -> str:
+        """Return aligned columns, the legend and the notes, as wide as the terminal."""
+        lines = [*self.column_lines(), ""]
+        lines += wrap_lines(self.caption, first="  ", later="  ")
+        width = max(map(len, self.legend), default=0)
+        for term, meaning in self.legend.items():
+            first = f"  {term:<{width}}  "
+            lines += wrap_lines(meaning, first=first, later=" " * len(first))
+        for note in self.notes:
+            lines += wrap_lines(f"Note: {note}", first="  ", later="    ")
+        return "\n".join(strip_control_chars(line).rstrip() for line in lines).rstrip()
+
+    def column_lines(self) -> list[str]:
+        """Return the sections as text, without the legend and the notes."""
+        size, room = len(self.head), text_width()
         full = [r for _, rows in self.sections for r in rows if len(r) == size]
         titles = [
             textwrap.wrap(title, max([8, *map(len, cells)]), break_long_words=False)
@@ -124,14 +136,16 @@ class TextTable:
         ]
         widths[0] = max([0, *(len(r[0]) for _, rows in self.sections for r in rows)])
         parts = [range(1, size)]
-        if sum(widths) + size + 1 > WIDTH and 1 < self.split_at < size - 1:
+        if sum(widths) + size + 1 > room and 1 < self.split_at < size - 1:
             parts = [range(1, self.split_at), range(self.split_at, size)]
+        if terminal_width():  # it would break each row that is still too wide
+            parts = [run for part in parts for run in _fitting(part, widths, room)]
 
         def part_lines(part: range, rows: Sequence[Sequence[str]]) -> Iterator[str]:
             height = max(len(titles[k]) for k in part)
             head = zip(*(([""] * height + t)[-height:] for t in titles), strict=True)
             tight = 2 + widths[0] + sum(widths[k] + 1 for k in part)
-            gap = " " if tight <= WIDTH < tight + len(part) else "  "
+            gap = " " if tight <= room < tight + len(part) else "  "
             for row in (*head, *rows):
                 cells = list(row[1:]) * (part.start == 1)
                 if len(row) == size:
@@ -142,19 +156,9 @@ class TextTable:
 
         lines = []
         for title, rows in self.sections:
-            lines += [*wrap_lines(title), ""]
+            lines += [*wrap_lines(title), ""] if title else []
             lines += [line for part in parts for line in part_lines(part, rows)]
-        if legend:
-            lines += wrap_lines(self.caption, first="  ", later="  ")
-            width = max(map(len, self.legend), default=0)
-            for term, meaning in self.legend.items():
-                first = f"  {term:<{width}}  "
-                lines += wrap_lines(meaning, first=first, later=" " * len(first))
-        else:
-            del lines[-1:]
-        for note in self.notes:
-            lines += wrap_lines(f"Note: {note}", first="  ", later="    ")
-        return "\n".join(strip_control_chars(line).rstrip() for line in lines).rstrip()
+        return [strip_control_chars(line).rstrip() for line in lines[:-1]]
 
     def to_markdown(self) -> str:
         """Return one pipe table per section, and the notes."""
@@ -220,6 +224,16 @@ class TextTable:
         return [*row[:-1], *[""] * (len(self.head) - len(row)), row[-1]]
 
 
+def _fitting(columns: range, widths: Sequence[int], room: int) -> Iterator[range]:
+    """Split columns into runs that fit into ``room`` beside the first column."""
+    start = columns.start
+    for k in columns[1:]:
+        if 2 + widths[0] + sum(width + 1 for width in widths[start : k + 1]) > room:
+            yield range(start, k)
+            start = k
+    yield range(start, columns.stop)
+
+
 def escape_latex(text: str) -> str:
     """Return ASCII that pdfLaTeX prints as this text, without further packages.
 
@@ -245,16 +259,3 @@ def _escape_character(character: str) -> str:
 
 def _escape_markdown(text: str) -> str:
     return re.sub(r"([\\`*_\[\]<>|$&~])", r"\\\1", strip_control_chars(text))
-
-
-def wrap_lines(text: str, *, first: str = "", later: str = "") -> list[str]:
-    """Sanitize and wrap text, without splitting names or a number from its %."""
-    lines = textwrap.wrap(
-        strip_control_chars(text).replace(" %", "\0%"),
-        max(WIDTH, len(first) + 40),
-        initial_indent=first,
-        subsequent_indent=later,
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
-    return [line.replace("\0", " ") for line in lines]

@@ -1,7 +1,7 @@
 """Top of a run's report: the headline and the comparison table of the protocols."""
 
 import re
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
@@ -19,10 +19,10 @@ from dfl_unlearn.reporting.results.run_view import ResultsView
 
 
 class RenderedExample(NamedTuple):
-    """An additional result as HTML; it may precede the run's own result."""
+    """An additional result as HTML, and its place in the report."""
 
     html: Html
-    opens_report: bool = False
+    place: Literal["opening", "after_comparison", "end"] = "end"
 
 
 Example = tuple[str, str, str, ResultsView] | RenderedExample
@@ -36,23 +36,9 @@ def rendered(example: Example) -> RenderedExample:
     return RenderedExample(other_run_section(*example))
 
 
-def other_run_header(title: str, text: str, code: str, view: ResultsView) -> Html:
-    """Return another run's result as the header of a report."""
-    (table,) = comparison_tables(view)
-    return h.tag(
-        "header",
-        h.tag("h1", title),
-        _setup_line(view),
-        _comparison_block(view, table),
-        h.tag("p", text),
-        h.text_block(code),
-        certificate_blocks(view),
-    )
-
-
 def result_section(view: ResultsView) -> Html:
-    """Return the run's own comparison, for a report that another result opens."""
-    return h.section("After gossip training", *_comparisons(view))
+    """Return the run's own comparison, for a report with another opening."""
+    return h.section("Unlearning", *_comparisons(view))
 
 
 def result_header(view: ResultsView) -> Html:

@@ -45,12 +45,15 @@ MEASURES = {
 }
 
 
-def influence_section(view: ResultsView) -> Html:
-    """Return the section: peer selector, topology, and that peer's figures."""
+def influence_sections(view: ResultsView, *, split: bool) -> tuple[Html, Html]:
+    """Return the section with the peer selector, the topology and that peer's curves.
+
+    With ``split``, the curves form a second section; otherwise that one is empty.
+    """
     own = view.influence()
     if not np.isfinite(own.norms).all():
         why = "Training diverged: the influence is not finite and cannot be drawn."
-        return h.section(_TITLE, h.tag("p", why))
+        return h.section(_TITLE, h.tag("p", why)), Html()
     of_peers: dict[int, str] = {}
 
     def keep(trace: InfluenceTrace) -> None:
@@ -64,16 +67,16 @@ def influence_section(view: ResultsView) -> Html:
         )
     words = _peer_sentences(view, own)
     heat, *curves = influence_charts.influence_charts(view, own)
-    return h.section(
-        _TITLE,
+    overview = (
         _peer_selector(view, of_peers, own.source) if of_peers else Html(),
         h.tag("p", words["reach"], id="reach", class_="lead", aria_live="polite"),
-        h.tag("p", words["spread"], id="spread", class_="soft small"),
         chart(interactive_topology.topology_influence_chart(view, pairs)),
-        chart_row(*curves),
-        chart(heat),
-        json_script_element("of-peers", of_peers),
+        h.tag("p", words["spread"], id="spread", class_="soft small"),
     )
+    details = chart_row(*curves), chart(heat), json_script_element("of-peers", of_peers)
+    if split:
+        return h.section(_TITLE, *overview), h.section("Influence in detail", *details)
+    return h.section(_TITLE, *overview, *details), Html()
 
 
 def _peer_sentences(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, str]:
