@@ -72,7 +72,7 @@ def main(arguments: list[str] | None = None) -> None:
     print("", *certificate.summary, f"  encoder: {data.extractor.note}", sep="\n")
     folder = folder_of(__file__)
     found.to_frame().to_csv(folder / "table.csv", index=False)
-    (folder / "certificate.txt").write_text(str(certificate), "utf-8")
+    (folder / "certificate.txt").write_text(certificate.to_text(), "utf-8")
     print(f"table and certificate: {folder}")
 
 
