@@ -28,6 +28,7 @@ class SearchScale:
         batches: The mini-batches that cost as much.
         learning_rate: The initial learning rate of training.
         strong_convexity: The model's ``l2`` if it is convex, and otherwise 0.
+        closed_form: Whether the model is a ``ridge-head``, which needs no solver.
         max_cost: The budget as a fraction of the gradients of ``retrain``, or None.
 
     Example:
@@ -41,6 +42,7 @@ class SearchScale:
     batches: int
     learning_rate: float
     strong_convexity: float = 0.0
+    closed_form: bool = False
     max_cost: float | None = None
 
     def affordable(self, total: float, share: float = 1.0) -> SearchValues:

@@ -46,6 +46,7 @@ from dfl_unlearn.experiment.sweeps.tune_trials import (
     ProtocolSearch,
     TrialReader,
 )
+from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.simulation.simulator import plan_training, samples_per_round
 from dfl_unlearn.unlearning.contracts import (
@@ -279,6 +280,7 @@ class _Split:
                 batches=int(config.rounds * samples_per_round(retain, config) / batch),
                 learning_rate=config.local.learning_rate,
                 strong_convexity=model.l2 if model.convex else 0.0,
+                closed_form=isinstance(model, RidgeHead),
             ),
             retraining=Retrain(coupled=not private, seed_offset=int(private)),
         )

@@ -82,6 +82,8 @@ class FastRetrain(SupportAttributes):
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
+        if scale.closed_form:
+            return {}
         if scale.strong_convexity:
             return {"tolerance": log_range(0.001, 10.0)}
         return {"hops": scale.affordable(scale.batches / RrDu.local_batches)}

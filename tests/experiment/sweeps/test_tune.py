@@ -279,6 +279,17 @@ def test_protocols_without_a_choice_are_left_out_with_the_reason():
     assert "newton-fisher is left out: its cheapest trial costs" in tuned.notes[1]
 
 
+@pytest.mark.long
+def test_an_exact_result_has_nothing_to_tune_and_stays_exact():
+    data, names = (
+        DATA.with_features("random", width=16),
+        ["one-shot-newton", "fast-retrain"],
+    )
+    tuned = tune(data=data, model="ridge-head", request=CLASS, protocols=names)
+    assert tuned.to_frame()["claim"].tolist() == ["exact", "exact"]
+    assert [tuning_of(one) for one in tuned.best] == [None, None]
+
+
 def test_a_crash_shows_its_traceback():
     with pytest.raises(ProtocolCrashError) as raised:
         tune(**SETTING, protocols=Crashing(), trials=1)

@@ -116,7 +116,7 @@ class OneShotNewton(SupportAttributes):
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
         # A looser cap needs the solver less often, and costs noise.
-        return {"residual_cap": [1e-4, 0.01, 0.1]}
+        return {} if scale.closed_form else {"residual_cap": [1e-4, 0.01, 0.1]}
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
