@@ -83,7 +83,8 @@ def frozen_params_to_buffers(module: nn.Module) -> nn.Module:
 
 def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
     """Move a module to the CPU and reinitialize every layer, children first."""
-    module.cpu()  # on a GPU, layers would draw from another generator
+    if not all(tensor.is_cpu for tensor in (*module.parameters(), *module.buffers())):
+        module.cpu()  # on a GPU, layers would draw from another generator
     with use_as_global_rng(generator):
         for layer in reversed(list(module.modules())):
             reset = getattr(layer, "reset_parameters", None) or getattr(

@@ -9,10 +9,10 @@ from dfl_unlearn.evaluation.audits.distinguishers import (
     AdversaryKnowledge,
     count_distinguisher_errors,
 )
+from dfl_unlearn.evaluation.audits.references import retain_set_optimum
 from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
     minimizer_or_fixed_point,
 )
-from dfl_unlearn.models.curvature.objective_and_operators import Objective
 
 
 def test_the_projection_needs_no_matrix_of_all_pairs_of_parameters():
@@ -43,12 +43,12 @@ def test_the_projection_needs_no_matrix_of_all_pairs_of_parameters():
 def test_the_exact_target_takes_one_hessian_per_newton_step(monkeypatch):
     data = PeerData.load("gaussian-classes", peers=3)
     run = simulate("ring", data, "logistic", rounds=1)
-    hessian, points = Objective.hessian, []
+    hessian, points = retain_set_optimum._dense_hessian, []
 
-    def counted(self, theta):
+    def counted(objective, theta):
         points.append(theta)
-        return hessian(self, theta)
+        return hessian(objective, theta)
 
-    monkeypatch.setattr(Objective, "hessian", counted)
+    monkeypatch.setattr(retain_set_optimum, "_dense_hessian", counted)
     assert minimizer_or_fixed_point(run, data, stacked=False).slack < 1e-12
     assert 1 < len(points) <= 12

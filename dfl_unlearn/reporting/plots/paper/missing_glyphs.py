@@ -60,7 +60,10 @@ def _codepoints(fonts: tuple[str, ...]) -> frozenset[int]:
 
 
 def _installed_font_with(codepoints: Iterable[int]) -> str | None:
-    for face in sorted(fontManager.ttflist, key=lambda face: face.name):
+    # Titles are bold, and Matplotlib warns about a font without that weight.
+    faces = fontManager.ttflist
+    bold = {face.name for face in faces if face.weight in (700, "bold")}
+    for face in sorted(faces, key=lambda face: (face.name not in bold, face.name)):
         # Matplotlib's "Last Resort" has a placeholder for every character.
         if face.style == "normal" and not face.name.startswith("Last Resort"):
             with suppress(OSError, RuntimeError):  # removed since it was listed

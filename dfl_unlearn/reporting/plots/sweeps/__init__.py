@@ -95,8 +95,8 @@ def default_sweep_plot(view: SweepView) -> str:
 def sweep_plot_by_name(view: SweepView, name: str) -> Callable[..., None]:
     """Look up a sweep's plot function ``(view, figure, **options)`` by name."""
     known: dict[str, Callable[..., None]] = {"lines": _plot_lines, "heat": _plot_heat}
-    known["gap-cost"] = sweep_gap_against_cost
     known.update(_candidate_plots(view))
+    known["gap-cost"] = sweep_gap_against_cost
     if name not in known:
         raise UnknownNameError(
             f"name: must be a figure of this sweep, got {validate.safe_repr(name)}; "
