@@ -18,7 +18,7 @@ In the setting ``memorized``, an MLP has fitted a small, clean dataset, and half
 
 Writes to ``runs/unlearning_benchmark``: the table as ``.csv``, a summary as ``.md``,
 the gap against the cost as ``.png``, and a LaTeX table per setting and budget. Run it
-again to resume. Its ``sweeps-*`` folder takes about 10 GB, and can be deleted
+again to resume. Its ``sweeps-*`` folder takes about 8 GB, and can be deleted
 afterwards.
 """
 

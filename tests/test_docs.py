@@ -165,14 +165,6 @@ def table_rows(path, column):
     raise AssertionError(f"{path.name} has no table with the column {column}")
 
 
-def test_the_readme_quotes_its_results_from_the_manual():
-    quoted = table_rows(ROOT / "README.md", "classifier")
-    source = table_rows(ROOT / "docs" / "features.md", "classifier")
-    assert quoted
-    for row in quoted:
-        assert any(row.items() <= full.items() for full in source), row
-
-
 @pytest.mark.parametrize("registry", [unlearners, methods], ids=lambda r: r.kind)
 def test_the_page_of_methods_lists_exactly_those_there_are(registry):
     page = (ROOT / "docs" / "methods.md").read_text()

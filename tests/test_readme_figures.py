@@ -1,7 +1,6 @@
 """The figures in the README are those of their tables, rounded."""
 
 import re
-from itertools import permutations
 from pathlib import Path
 
 import pandas as pd
@@ -11,7 +10,8 @@ from tests.test_docs import blocks, table_rows
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
-TABLE = ROOT / "experiments" / "expected" / "certified_images.csv"
+EXPECTED = ROOT / "experiments" / "expected"
+TABLE = EXPECTED / "certified_images.csv"
 CLASSIFIERS = {"least squares": "ridge ", "softmax": ""}
 
 
@@ -30,7 +30,7 @@ def figures_beside(marker, units):
 
 
 def method_of(row):
-    """The committed table's name for a row of the headline table."""
+    """The committed table's name for a row of the manual's."""
     return CLASSIFIERS[row["classifier"]] + re.search(r"[\w-]+", row["protocol"])[0]
 
 
@@ -40,11 +40,8 @@ def rounds_to(value, figure):
     return abs(value - float(figure.replace(",", ""))) <= half + 1e-9
 
 
-@pytest.mark.parametrize(
-    "page", [README, ROOT / "docs" / "features.md"], ids=lambda path: path.name
-)
-def test_the_headline_table_is_the_committed_table(page, means):
-    rows = table_rows(page, "classifier")
+def test_the_table_of_pretrained_features_is_the_committed_table(means):
+    rows = table_rows(ROOT / "docs" / "features.md", "classifier")
     assert rows
     for row in rows:
         method, protocol = method_of(row), row.pop("protocol")
@@ -69,25 +66,44 @@ def test_the_headline_table_is_the_committed_table(page, means):
                 assert rounds_to(measured[column], figure), (method, column)
 
 
-def test_figures_beside_the_headline_table_come_from_the_committed_table(means):
-    rows = table_rows(README, "classifier")
-    shown = means[means.index.isin({method_of(row) for row in rows}, level="method")]
-    sent = shown.loc["peer"].megabytes.dropna()
-    values = {
-        "%": [*shown.loc["peer"].accuracy, *shown.drop("peer").left],
-        "MB": [
-            *sent,
-            *shown.loc["peer"].preparation_megabytes,
-            *(more - less for more, less in permutations(sent, 2)),
-        ],
+def test_the_headline_gaps_are_those_of_the_tuned_benchmark():
+    table = pd.read_csv(EXPECTED / "unlearning_benchmark.csv")
+    table = table.query("request == 'backdoor' and budget == '20'")
+    gaps = table.set_index(["model", "method"])["gap"]
+    rows = table_rows(README, "gap, MLP")
+    assert len(rows) > 3
+    for row in rows:
+        method = row["protocol"].strip("`").replace("no unlearning", "before")
+        assert rounds_to(100 * gaps["logistic", method], row["gap, softmax"]), method
+        assert rounds_to(100 * gaps["mlp", method], row["gap, MLP"]), method
+
+
+def test_the_exact_headline_result_is_that_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "random_conv.csv")
+    tested = table[(table["model"] == "random-conv") & (table["on"] == "test")]
+    columns = {
+        "MB sent": "megabytes",
+        "peers that compute": "computing_peers",
+        "MB of one-time precomputation": "preparation_megabytes",
     }
-    for _, figure, unit in figures_beside("| classifier |", "%|MB"):
-        assert any(rounds_to(value, figure) for value in values[unit]), (figure, unit)
-    for epsilon in re.findall(r"ε = (\d+(?:\.\d+)?)", README.read_text()):
-        assert float(epsilon) in set(shown.epsilon)
+    for row in table_rows(README, "MB sent"):
+        measured = tested.set_index("protocol").loc[row["protocol"].strip("`")]
+        assert measured["status"] == "exact"
+        for title, column in columns.items():
+            assert rounds_to(measured[column], row[title]), (row, title)
+    ((_, accuracy, _),) = figures_beside("| MB sent |", "%")
+    assert rounds_to(tested[tested["protocol"].isna()]["accuracy"].mean(), accuracy)
 
 
-def test_the_exact_headline_result_is_bitwise_retraining():
+def test_the_manual_has_every_row_of_the_tuned_benchmarks_summary():
+    summary = (EXPECTED / "unlearning_benchmark_summary.md").read_text()
+    tables = re.findall(r"(?m)(?:^\|.*\n)+", summary)
+    page = (ROOT / "docs" / "results.md").read_text()
+    assert len(tables) == 3
+    assert [table for table in tables if table not in page] == []
+
+
+def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():
     table = pd.read_csv(TABLE)
     assert set(table[table.method == "ridge one-shot-newton"].bitwise) == {True}
 
