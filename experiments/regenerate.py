@@ -1,8 +1,9 @@
 """Regenerate the committed tables and figures in ``experiments/expected``.
 
-    python experiments/regenerate.py --list            # the state of every job
+    python experiments/regenerate.py --check           # which tables changed; minutes
+    python experiments/regenerate.py --list            # the known states; runs nothing
     python experiments/regenerate.py reconstruction    # jobs or files, by name
-    python experiments/regenerate.py                   # all that are not current; hours
+    python experiments/regenerate.py                   # all but current and unchanged
 
 A job runs its script in ``runs/regenerate/<job>-<digest>``. The digest covers the
 package, the script with the helpers and recipes that it imports, and the installed
@@ -10,6 +11,13 @@ libraries. The same command therefore resumes after an interruption, and never r
 cases, models or features that other code cached. A job's committed files are replaced
 only if it succeeded. ``<job>.record.json`` beside them then holds the commit, settings
 and hardware. The exit code is 1 if a job failed; the other jobs still run.
+
+``--check`` does a small run of a job twice on this machine, with the record's commit
+from git and with the present code, and compares the tables without measured times. It
+replaces no file, and exits with 1 if a table changed. "Unchanged in a small run" needs
+unedited scripts, the record's main libraries, and numbers for every method and column
+of the committed tables; otherwise the job is "not checked". A small run cannot show a
+change that needs the full size, dataset or pretrained model, or one of a figure alone.
 """
 
 import argparse
@@ -21,151 +29,21 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
 from hashlib import sha256
 from importlib import metadata
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
-from dfl_unlearn._core.files.atomic_write import write_file
-from dfl_unlearn.engine.available_resources import cores
+from regenerate_comparison import differences, gaps, read_table
+from regenerate_jobs import JOBS, Job, overrides
 
 ROOT = Path(__file__).resolve().parents[1]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Job:
-    """The calls of one script that produce some committed files.
-
-    Attributes:
-        name: Name of the job and of its record.
-        script: Path below ``experiments``.
-        files: Path below the script's output folder, by committed name.
-        calls: The overrides of each call of the full preset. The calls share their
-            output folder, and the files are taken after the last.
-        expected_errors: Prefixes of the errors that count as a sweep case's result.
-    """
-
-    name: str
-    script: str
-    files: dict[str, str]
-    calls: tuple[tuple[str, ...], ...] = ((),)
-    expected_errors: tuple[str, ...] = ()
-
-
-def job(name: str, *outputs: str, script: str = "", **more: Any) -> Job:
-    """Return a job.
-
-    The output ``a.csv`` is committed as ``<name>.csv``, and ``b=a.csv`` as
-    ``<name>_b.csv``. The script is ``<name>.py`` unless given.
-    """
-    files = {}
-    for output in outputs:
-        part, _, path = output.rpartition("=")
-        files[name + (f"_{part}" if part else "") + Path(path).suffix] = path
-    return Job(name=name, script=script or f"{name}.py", files=files, **more)
-
-
-MNIST = ('data=["mnist"]', 'places=["one model"]')
-MANIF = '"manif-smc, input","manif-centroid","fine-tune","salun","scrub"'
-MANIF_ON_MNIST = (
-    f'methods=["manif-smc",{MANIF},"l1-sparse","sfron","sfron + dual",'
-    '"boundary-shrink"]'
-)
-DUAL_PAIRS = [
-    base + variant
-    for base in ("neg-grad-plus", "salun", "scrub", "sfron")
-    for variant in ("", " + dual")
-]
-CIFAR = ('data=["cifar10"]', 'places=["one model"]', 'settings=["random-10"]')
-JOBS = (
-    job("audit_grid", "table.csv"),
-    job("audit_tight", "table.csv"),
-    job("certified_images", "table.csv", "certified_images.png"),
-    job("certified_networks", "table.csv", "accuracy.png"),
-    job("certified_rewind", "table.csv", "certified_rewind.png"),
-    job("certified_rewind_nonconvex", "table.csv"),
-    job("churn", "table.csv", "rounds.png"),
-    job("compare_methods", "table.csv", "dual=dual.csv", "compare_methods.png"),
-    job(
-        "compare_methods_manif",
-        "table.csv",
-        script="compare_methods.py",
-        calls=((*MNIST, MANIF_ON_MNIST, "seeds=[300,301,302]", "extra_metrics=false"),),
-    ),
-    job(
-        "compare_methods_manif_cifar10",
-        "table.csv",
-        script="compare_methods.py",
-        calls=((*CIFAR, f"methods=[{MANIF}]", "seeds=[300]", "extra_metrics=false"),),
-    ),
-    job(
-        "compare_methods_mnist",
-        "dual=dual.csv",
-        script="compare_methods.py",
-        calls=((*MNIST, f"methods={json.dumps(DUAL_PAIRS)}", "extra_metrics=false"),),
-    ),
-    job("deletion_capacity", "table.csv", "deletion_capacity.png"),
-    job("dilution", "table.csv", "dilution.png"),
-    job("epidemic_learning", "table.csv", "accuracy.png"),
-    job("gossip_algorithms", "table.csv", "gossip_algorithms.png"),
-    job(
-        "graph_unlearning_verify",
-        "table.csv",
-        "lines=lines.csv",
-        calls=((), ('graphs=["coauthor-cs"]', 'backbones=["gcn"]', "epochs=50")),
-    ),
-    job("influence_spread", "table.csv"),
-    job("lm_lune", "table.csv", "ring=ring.csv"),
-    job("lm_reinfection", "table.csv", "known.png"),
-    job("lm_stealthy_attack", "table.csv", "utility.png"),
-    job("lm_tofu_tiny", "table.csv"),
-    job("mnist_forgetting", "table.csv"),
-    job("one_shot", "convex=convex.csv", "networks=networks.csv", "one_shot.png"),
-    job("pairwise_privacy", "table.csv", "epsilon.png"),
-    job("poisoned_peer", "table.csv", "reach.png"),
-    job("random_conv", "table.csv"),
-    job("reconstruction", "summary.csv"),
-    job("reproduce_ahsan2026", "table.csv", script="reproduce/ahsan2026.py"),
-    job(
-        "reproduce_lamri2026",
-        "table.csv",
-        "summary.md",
-        "lamri2026.png",
-        script="reproduce/lamri2026.py",
-    ),
-    job(
-        "reproduce_wu2026",
-        "removal=removal.csv",
-        "slopes=slopes.csv",
-        "wu2026.png",
-        script="reproduce/wu2026.py",
-    ),
-    job("server_baselines", "server_baselines.csv", "server_baselines.png"),
-    job("sweep_privacy", "full/table.csv", "full/figures/privacy-utility.png"),
-    job(
-        "sweep_topology",
-        "full/families.csv",
-        "correlations=full/correlations.csv",
-        "full/figures/front-against-gap.png",
-    ),
-    job(
-        "unlearning_benchmark",
-        "unlearning_benchmark.csv",
-        "unlearning_benchmark.png",
-        "summary=unlearning_benchmark_summary.md",
-        expected_errors=("UnsupportedRequestError:", "UnsupportedModelError:"),
-    ),
-    job("vlm_siu", "table.csv", "answers.png"),
-    job(
-        "vlm_siu_smolvlm",
-        "smolvlm.csv",
-        script="vlm_siu.py",
-        calls=(("pretrained=true",),),
-    ),
-    job("walks", "table.csv"),
-)
+UNCHANGED = "unchanged in a small run"
 
 
 class JobError(Exception):
@@ -178,7 +56,9 @@ def main(arguments: list[str] | None = None) -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("names", nargs="*", help="jobs or committed files; default all")
-    parser.add_argument("--list", action="store_true", help="show states; run nothing")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--list", action="store_true", help="show states; run nothing")
+    mode.add_argument("--check", action="store_true", help="compare small runs")
     args = parser.parse_args(arguments)
     owners = {name: one for one in JOBS for name in (one.name, *one.files)}
     for name in args.names:
@@ -187,9 +67,13 @@ def main(arguments: list[str] | None = None) -> None:
     named = [owners[Path(name).name] for name in args.names]
     failed = []
     for one in [one for one in JOBS if one in named or not named]:
-        found = state(one)
-        print(f"{one.name:28} {found:32} {' '.join(one.files)}", flush=True)
-        if args.list or found.startswith("current"):
+        status = state(one, run_check=args.check)
+        print(f"{one.name:29} {status}", flush=True)
+        if args.check and not status.startswith(("current", UNCHANGED, "not checked")):
+            failed.append(one.name)
+        if args.list or args.check or status.startswith("current"):
+            continue
+        if status.startswith(UNCHANGED) and not named:
             continue
         try:
             regenerate(one)
@@ -199,7 +83,7 @@ def main(arguments: list[str] | None = None) -> None:
         else:
             print(f"{one.name}: replaced; check the text that quotes these files")
     if failed:
-        sys.exit(f"failed: {', '.join(failed)}")
+        sys.exit(f"{'to regenerate' if args.check else 'failed'}: {', '.join(failed)}")
 
 
 def expected(name: str) -> Path:
@@ -207,8 +91,8 @@ def expected(name: str) -> Path:
     return ROOT / "experiments" / "expected" / name
 
 
-def state(one: Job) -> str:
-    """Return whether a job's files come from the present code, in words."""
+def state(one: Job, *, run_check: bool = False) -> str:
+    """Return whether the present code gives a job's files, in words."""
     path = expected(f"{one.name}.record.json")
     if not path.is_file():
         return "no record"
@@ -216,8 +100,130 @@ def state(one: Job) -> str:
     present = [name for name in one.files if expected(name).is_file()]
     if record["files"] != {n: digest(expected(n).read_bytes()) for n in present}:
         return "files differ from the record"
-    same = record["code"] == code_digest(one)
-    return f"{'current' if same else 'older'}: {record['commit']}"
+    code = code_digest(one)
+    if record["code"] == code:
+        return f"current: {record['commit']}"
+    if one.unchecked:
+        return f"not checked: {one.unchecked}"
+    rules = Path(__file__).with_name("regenerate_comparison.py").read_text()
+    inputs = (code, record, one.whole, one.small, one.measured, rules)
+    verdict = work_folder(f"checks/{one.name}", inputs).with_suffix(".txt")
+    if run_check:
+        try:
+            text = check(one, record)
+        except JobError as error:
+            text = f"not checked: {error}"
+        verdict.parent.mkdir(parents=True, exist_ok=True)
+        write_file(verdict, text.encode())
+    if verdict.is_file():
+        return verdict.read_text(encoding="utf-8")
+    return f"not checked: other code than {record['commit']}; run --check"
+
+
+def check(one: Job, record: dict[str, Any]) -> str:
+    """Return how a small run differs between the record's commit and the present code.
+
+    Raises:
+        JobError: If a run fails, or equal tables would not be evidence.
+    """
+    from dfl_unlearn.engine.rounds.evaluation_and_run_digest import versions
+
+    commit, arguments = record["commit"], small_arguments(one, record)
+    runs = [small_run(one, arguments, root) for root in (checkout(commit), ROOT)]
+    changes, missing = [], []
+    for name in (name for name in one.files if name.endswith(".csv")):
+        old, new = (read_table(results / name, one.measured) for results in runs)
+        if columns := differences(old, new):
+            changes.append(f"{name}: {columns}")
+        if absent := gaps(read_table(expected(name), one.measured), new):
+            missing.append(f"{name}: {absent}")
+    if changes:
+        return f"changed: {'; '.join(changes)}"
+    scripts = [p for p in sources(one) if p.is_relative_to(ROOT / "experiments")]
+    if edited := git("diff", "--name-only", commit, "--", *scripts).decode().split():
+        raise JobError(f"equal small runs, but edits in {', '.join(edited)}")
+    other = {name for name, _ in record["versions"].items() - versions().items()}
+    if other := other - {"dfl_unlearn"}:
+        raise JobError(f"equal small runs, but another {', '.join(sorted(other))}")
+    if missing:
+        raise JobError(f"equal small runs, but no numbers for {'; '.join(missing)}")
+    return f"{UNCHANGED}: {commit}"
+
+
+def small_arguments(one: Job, record: dict[str, Any]) -> list[str]:
+    """Return the command-line arguments of a job's small run."""
+    settings = record["calls"][0]["settings"]
+    whole = overrides(**{key: settings[key] for key in one.whole if key in settings})
+    return ["--preset", "quick", *whole, *one.small]
+
+
+def checkout(commit: str) -> Path:
+    """Return a folder with the files of a commit."""
+    folder = ROOT / "runs" / "regenerate" / "commits" / commit
+    if not folder.is_dir():
+        try:
+            archive = git("archive", commit)
+        except (OSError, subprocess.CalledProcessError):
+            raise JobError(f"git does not have the record's code, {commit}") from None
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        part = tempfile.mkdtemp(dir=folder.parent)
+        subprocess.run(["tar", "-xf", "-"], cwd=part, input=archive, check=True)
+        Path(part).rename(folder)
+    return folder
+
+
+def small_run(one: Job, arguments: list[str], root: Path) -> Path:
+    """Return the folder with the outputs of a small run of the code in ``root``."""
+    code = code_digest(one)
+    version = code if root == ROOT else root.name
+    folder = work_folder(f"checks/{one.name}", (version, one, arguments))
+    results = folder / "small"
+    with locked(folder) as lock:
+        if not results.is_dir():
+            # Compiled kernels are named by their source, so all runs can share them.
+            kernels = folder / "cache" / "dfl_unlearn" / "kernels"
+            if not kernels.is_symlink():
+                (folder.parent / "kernels").mkdir(exist_ok=True)
+                kernels.parent.mkdir(parents=True, exist_ok=True)
+                kernels.symlink_to(folder.parent / "kernels")
+            with unchanged_code(one, code, folder), (folder / "log").open("w") as log:
+                call(one, arguments, results, lock, root=root, log=log)
+    return results
+
+
+def work_folder(name: str, inputs: object) -> Path:
+    """Return a folder whose name depends on ``inputs`` and the installed libraries."""
+    key = digest(repr((inputs, sys.version, libraries())).encode())
+    return ROOT / "runs" / "regenerate" / f"{name}-{key}"
+
+
+@cache
+def libraries() -> list[str]:
+    """Return the installed libraries with their versions."""
+    return sorted({f"{d.name}=={d.version}" for d in metadata.distributions()})
+
+
+@contextmanager
+def locked(folder: Path) -> Iterator[int]:
+    """Create and lock a folder, and yield the lock's file descriptor."""
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise JobError(f"another process uses {folder}; wait for it") from None
+        yield lock.fileno()
+
+
+@contextmanager
+def unchanged_code(one: Job, code: str, folder: Path) -> Iterator[None]:
+    """Discard ``folder`` if the job's digest is not ``code`` at the end."""
+    try:
+        yield
+    finally:
+        if code_digest(one) != code:  # the cache may mix both versions
+            shutil.rmtree(folder)
+            raise JobError("the code changed during the run; run it again")
 
 
 def regenerate(one: Job) -> None:
@@ -225,25 +231,13 @@ def regenerate(one: Job) -> None:
     from dfl_unlearn.engine.rounds.evaluation_and_run_digest import versions
 
     code, commit = code_digest(one), commit_of(one)
-    libraries = sorted({f"{d.name}=={d.version}" for d in metadata.distributions()})
-    key = digest(repr((code, sys.version, libraries)).encode())
-    folder = ROOT / "runs" / "regenerate" / f"{one.name}-{key}"
-    folder.mkdir(parents=True, exist_ok=True)
+    folder = work_folder(one.name, code)
     done = [folder / f"call-{number}" for number in range(len(one.calls))]
-    with (folder / "lock").open("w") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise JobError(f"another process uses {folder}; wait for it") from None
-        for overrides, results in zip(one.calls, done, strict=True):
-            if results.is_dir():
-                continue
-            try:
-                call(one, overrides, results, lock.fileno())
-            finally:
-                if code_digest(one) != code:  # the cache may mix both versions
-                    shutil.rmtree(folder)
-                    raise JobError("the code changed during the run; run it again")
+    with locked(folder) as lock:
+        for changes, results in zip(one.calls, done, strict=True):
+            if not results.is_dir():
+                with unchanged_code(one, code, folder):
+                    call(one, ["--preset", "full", *changes], results, lock, root=ROOT)
     contents = {name: (done[-1] / name).read_bytes() for name in one.files}
     record = {
         "commit": commit,
@@ -258,17 +252,27 @@ def regenerate(one: Job) -> None:
         write_file(expected(name), content)
 
 
-def call(one: Job, overrides: tuple[str, ...], results: Path, lock: int) -> None:
+def call(
+    one: Job,
+    arguments: list[str],
+    results: Path,
+    lock: int,
+    *,
+    root: Path,
+    log: IO[str] | None = None,
+) -> None:
     """Run a script once, and create ``results`` with its outputs if it succeeds."""
-    folder, script = results.parent, ROOT / "experiments" / one.script
+    folder, script = results.parent, root / "experiments" / one.script
     part = results.with_suffix(".part")
     part.mkdir(exist_ok=True)
-    arguments = ["--preset", "full", *overrides]
+    variables = environment(folder, root)
     began = time.monotonic()
     code = subprocess.run(
         [sys.executable, script, *arguments],
         cwd=folder,
-        env=environment(folder) | {"DFL_UNLEARN_SETTINGS": str(part / "settings.json")},
+        stdout=log,
+        stderr=log,
+        env=variables | {"DFL_UNLEARN_SETTINGS": str(part / "settings.json")},
         pass_fds=[lock],  # a script that outlives this process keeps the folder locked
     ).returncode
     if code:
@@ -294,18 +298,18 @@ def call(one: Job, overrides: tuple[str, ...], results: Path, lock: int) -> None
     part.rename(results)
 
 
-def environment(folder: Path) -> dict[str, str]:
-    """Return variables for this checkout and a private cache; downloads are shared."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache")
+def environment(folder: Path, root: Path) -> dict[str, str]:
+    """Return variables for a checkout and a private cache; downloads are shared."""
+    home = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache")
     shared = {
-        "DFL_UNLEARN_DATA": cache / "dfl_unlearn",
-        "HF_HOME": cache / "huggingface",
-        "TORCH_HOME": cache / "torch",
+        "DFL_UNLEARN_DATA": home / "dfl_unlearn",
+        "HF_HOME": home / "huggingface",
+        "TORCH_HOME": home / "torch",
     }
     found = dict(os.environ, XDG_CACHE_HOME=str(folder / "cache"))
     for name, default in shared.items():
         found[name] = str(Path(found.get(name) or default).expanduser().absolute())
-    paths = filter(None, [str(ROOT), found.get("PYTHONPATH")])
+    paths = filter(None, [str(root), found.get("PYTHONPATH")])
     return found | {"PYTHONPATH": os.pathsep.join(paths)}
 
 
@@ -336,14 +340,22 @@ def digest(content: bytes) -> str:
     return sha256(content).hexdigest()[:16]
 
 
+def write_file(path: Path, content: bytes) -> None:
+    """Write a file atomically; the package is imported late to keep ``--list`` fast."""
+    from dfl_unlearn._core.files import atomic_write
+
+    atomic_write.write_file(path, content)
+
+
+def git(*words: str | Path) -> bytes:
+    """Return the output of a git command in the repository."""
+    return subprocess.check_output(["git", *words], cwd=ROOT, stderr=subprocess.DEVNULL)
+
+
 def commit_of(one: Job) -> str:
     """Return the commit, with ``-dirty`` if the job's sources differ from it."""
-
-    def git(*words: str | Path) -> str:
-        return subprocess.check_output(["git", *words], cwd=ROOT, text=True).strip()
-
     try:
-        commit = git("rev-parse", "--short=12", "HEAD")
+        commit = git("rev-parse", "--short=12", "HEAD").decode().strip()
         changed = git("status", "--porcelain", "--", "dfl_unlearn", *sources(one))
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
@@ -352,6 +364,8 @@ def commit_of(one: Job) -> str:
 
 def hardware() -> dict[str, Any]:
     """Return the processor, the number of usable cores and the operating system."""
+    from dfl_unlearn.engine.available_resources import cores
+
     info = Path("/proc/cpuinfo")
     text = info.read_text() if info.is_file() else ""
     names = re.findall(r"^model name\s*: (.*)", text, re.M)

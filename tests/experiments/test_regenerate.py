@@ -1,11 +1,13 @@
-"""Every committed result has one job, and jobs resume but never mix code."""
+"""Every committed result has one job; jobs never mix code; checks find changes."""
 
+import csv
 import fcntl
 import importlib
 import json
 import subprocess
 from collections import Counter
 from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -43,6 +45,21 @@ for case in (sys.argv[-1] + "1", sys.argv[-1] + "2"):
 if fault != ["no", "figure"]:
     (out / "plot.png").write_text("new")
 """
+# A table computed by the package. The quick preset has one of the two methods.
+CHECKED_SCRIPT = """
+import json, os, sys, time
+from pathlib import Path
+from dfl_unlearn import core
+methods = ["a", "b"] if "full" in sys.argv else ["a"]
+for argument in sys.argv[3:]:
+    methods = json.loads(argument.removeprefix("methods="))
+Path(os.environ["DFL_UNLEARN_SETTINGS"]).write_text(json.dumps({"methods": methods}))
+with open(os.environ["TOY_LOG"], "a") as log:
+    log.write(sys.argv[2] + " ")
+rows = [f"{m},{getattr(core, m)},{time.perf_counter()}" for m in methods]
+Path("runs/toy").mkdir(parents=True, exist_ok=True)
+Path("runs/toy/table.csv").write_text("\\n".join(["method,loss,seconds", *rows]))
+"""
 
 
 @pytest.fixture
@@ -52,7 +69,17 @@ def regenerate(monkeypatch):
 
 
 @pytest.fixture
-def toy(regenerate, tmp_path, monkeypatch):
+def jobs(regenerate):
+    return importlib.import_module("regenerate_jobs")
+
+
+@pytest.fixture
+def comparison(regenerate):
+    return importlib.import_module("regenerate_comparison")
+
+
+@pytest.fixture
+def toy(regenerate, jobs, tmp_path, monkeypatch):
     """A repository with one job of two calls."""
     files = {
         "dfl_unlearn/core.py": "",
@@ -65,11 +92,46 @@ def toy(regenerate, tmp_path, monkeypatch):
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    job = regenerate.job("toy", "table.csv", calls=(("a",), ("b",)))
+    job = jobs.job("toy", "table.csv", calls=(("a",), ("b",)))
     monkeypatch.setattr(regenerate, "ROOT", tmp_path)
     monkeypatch.setattr(regenerate, "JOBS", (job,))
-    monkeypatch.setattr(regenerate.metadata, "distributions", list)
+    monkeypatch.setattr(regenerate, "libraries", list)
     return tmp_path
+
+
+@pytest.fixture
+def recorded(regenerate, jobs, toy, monkeypatch):
+    """A repository whose table comes from its first commit, edited since."""
+    (toy / "experiments/toy.py").write_text(CHECKED_SCRIPT)
+    (toy / "dfl_unlearn/__init__.py").touch()
+    (toy / "dfl_unlearn/core.py").write_text("a, b = 0.5, 0.25")
+    job = jobs.job("toy", "table.csv", whole=("methods",))
+    monkeypatch.setattr(regenerate, "JOBS", (job,))
+    monkeypatch.setenv("TOY_LOG", str(toy / "log"))
+    commit_all(toy)
+    regenerate.main([])
+    (toy / "dfl_unlearn/core.py").write_text("a, b = 1 / 2, 1 / 4 + 1e-12")
+    return toy
+
+
+def commit_all(root):
+    user = ("-c", "user.name=a", "-c", "user.email=a@example.org")
+    for words in ("init -q", "add .", "commit -qm start", "rev-parse HEAD"):
+        output = subprocess.check_output(["git", *user, *words.split()], cwd=root)
+    return output.decode()[:12]
+
+
+def checked(regenerate):
+    return regenerate.state(regenerate.JOBS[0], run_check=True)
+
+
+def edit_record(regenerate, **changes):
+    path = regenerate.expected("toy.record.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | changes))
+
+
+def table(*lines):
+    return list(csv.DictReader(lines))
 
 
 def fails(regenerate, toy, fault):
@@ -123,8 +185,8 @@ def test_a_run_during_which_the_code_changed_is_discarded(regenerate, toy):
     assert not any((toy / "runs" / "regenerate").iterdir())
 
 
-def test_a_missing_output_replaces_nothing(regenerate, toy, monkeypatch):
-    job = regenerate.job("toy", "table.csv", "plot.png")
+def test_a_missing_output_replaces_nothing(regenerate, jobs, toy, monkeypatch):
+    job = jobs.job("toy", "table.csv", "plot.png")
     monkeypatch.setattr(regenerate, "JOBS", (job,))
     fails(regenerate, toy, "no figure")
 
@@ -159,22 +221,15 @@ def test_the_list_tells_missing_current_and_older_records(regenerate, toy, capsy
     def listed():
         capsys.readouterr()
         regenerate.main(["--list"])
-        return " ".join(capsys.readouterr().out.split()[1:-1])
-
-    def git(*words):
-        user = ("-c", "user.name=a", "-c", "user.email=a@example.org")
-        return subprocess.check_output(["git", *user, *words], cwd=toy, text=True)
+        return " ".join(capsys.readouterr().out.split()[1:])
 
     assert listed() == "no record"
     assert (toy / "log").read_text() == ""
-    git("init", "-q")
-    git("add", ".")
-    git("commit", "-qm", "start")
-    commit = git("rev-parse", "HEAD")[:12]
+    commit = commit_all(toy)
     regenerate.main([])
     assert listed() == f"current: {commit}"
     (toy / "experiments" / "helper.py").write_text("VALUE = 22")
-    assert listed() == f"older: {commit}"
+    assert listed() == f"not checked: other code than {commit}; run --check"
     regenerate.main([])
     assert listed() == f"current: {commit}-dirty"
     regenerate.expected("toy.csv").write_text("edited")
@@ -186,3 +241,142 @@ def test_an_unknown_name_runs_nothing(regenerate, toy, capsys):
         regenerate.main(["toy", "typo"])
     assert "got 'typo'; see --list" in capsys.readouterr().err
     assert not (toy / "runs").exists()
+
+
+def test_a_check_names_the_changed_column_and_method(regenerate, recorded, capsys):
+    (recorded / "dfl_unlearn/core.py").write_text("a, b = 0.5, 0.2501")
+    commit_all(recorded)
+    folder = recorded / "experiments/expected"
+    before = {path: path.read_bytes() for path in folder.iterdir()}
+    with pytest.raises(SystemExit, match="to regenerate: toy"):
+        regenerate.main(["--check"])
+    assert capsys.readouterr().out.endswith(" changed: toy.csv: loss (of b)\n")
+    assert {path: path.read_bytes() for path in folder.iterdir()} == before
+    regenerate.main([])
+    assert checked(regenerate).startswith("current")
+
+
+def test_an_unchanged_job_is_regenerated_only_by_name(regenerate, recorded):
+    regenerate.main(["--check"])
+    assert regenerate.state(regenerate.JOBS[0]).startswith("unchanged in a small run")
+    regenerate.main([])
+    assert (recorded / "log").read_text() == "full quick quick "
+    regenerate.main(["toy"])
+    assert (recorded / "log").read_text() == "full quick quick full "
+
+
+def test_an_edit_voids_the_verdict_and_repeats_only_the_new_run(regenerate, recorded):
+    assert checked(regenerate).startswith("unchanged")
+    (recorded / "dfl_unlearn/core.py").write_text("a, b = 0.75, 0.25")
+    assert regenerate.state(regenerate.JOBS[0]).endswith("run --check")
+    assert checked(regenerate) == "changed: toy.csv: loss (of a)"
+    assert (recorded / "log").read_text() == "full quick quick quick "
+
+
+def test_a_small_run_that_misses_a_method_is_no_check(
+    regenerate, recorded, monkeypatch
+):
+    monkeypatch.setattr(regenerate, "JOBS", (replace(regenerate.JOBS[0], whole=()),))
+    (recorded / "dfl_unlearn/core.py").write_text("a, b = 0.5, 0.125")
+    reason = "equal small runs, but no numbers for toy.csv: b"
+    assert checked(regenerate) == f"not checked: {reason}"
+
+
+def test_an_edit_of_the_full_preset_is_not_called_unchanged(regenerate, recorded):
+    script = CHECKED_SCRIPT.replace('["a", "b"]', '["b"]')
+    (recorded / "experiments/toy.py").write_text(script)
+    reason = "equal small runs, but edits in experiments/toy.py"
+    assert checked(regenerate) == f"not checked: {reason}"
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"commit": "abc-dirty"}, "git does not have the record's code, abc-dirty"),
+        ({"versions": {"torch": "1.0"}}, "equal small runs, but another torch"),
+    ],
+)
+def test_a_record_that_cannot_be_repeated_is_not_checked(
+    regenerate, recorded, changes, reason
+):
+    edit_record(regenerate, **changes)
+    assert checked(regenerate) == f"not checked: {reason}"
+
+
+def test_a_new_version_of_the_package_is_checked(regenerate, recorded):
+    edit_record(regenerate, versions={"dfl_unlearn": "0.0.1"})
+    assert checked(regenerate).startswith("unchanged")
+
+
+def test_a_failed_small_run_is_not_checked(regenerate, recorded):
+    (recorded / "dfl_unlearn/core.py").write_text("a = 0.5")
+    assert checked(regenerate).startswith("not checked: toy.py exited with code 1")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "equal"),
+    [
+        ("0.3", "0.30000001", True),
+        ("1e-16", "0.0", True),
+        ("nan", "nan", True),
+        ("4", "4.0", True),
+        ("0.3", "0.30001", False),
+        ("1e-08", "2e-08", False),
+        ("123456789", "123456790", False),
+        ("inf", "1e300", False),
+        ("", "0", False),
+        ("nan", "0.5", False),
+        ("certified", "heuristic", False),
+    ],
+)
+def test_only_rounding_is_tolerated(comparison, old, new, equal):
+    difference = comparison.differences([{"x": old}], [{"x": new}])
+    assert difference == ("" if equal else "x")
+
+
+def test_other_rows_or_columns_are_a_change(comparison):
+    old = table("x", "1")
+    assert comparison.differences(old, table("x", "1", "1")) == "2 rows instead of 1"
+    assert comparison.differences(old, table("x,y", "1,2")) == "y"
+
+
+@pytest.mark.parametrize(
+    ("rows", "gap"),
+    [
+        (("a,0,7,1", "b,0,0,1"), ""),
+        (("a,0,7,1",), "b"),
+        (("a,0,7,1", "b,0,,1"), "cost of b"),
+        (("a,0,7,1", "b,0,nan,1"), "cost of b"),
+        (("a,0,7,0", "b,0,7,0"), "bound"),
+    ],
+)
+def test_empty_cells_and_columns_of_zeros_are_no_evidence(comparison, rows, gap):
+    header = "method,seed,cost,bound"
+    committed = table(header, "a,1,5,0.5", "b,1,6,0")
+    assert comparison.gaps(committed, table(header, *rows)) == gap
+
+
+def test_simulated_times_are_compared_and_measured_ones_are_not(jobs, comparison):
+    def times(name):
+        job = next(job for job in jobs.JOBS if job.name == name)
+        rows = comparison.read_table(EXPERIMENTS / f"expected/{name}.csv", job.measured)
+        return {column for column in rows[0] if "seconds" in column}
+
+    assert times("certified_images") == {"simulated_seconds"}
+    assert times("mnist_forgetting") == set()
+    assert {"seconds", "newton_seconds"} < times("gossip_algorithms")
+
+
+@pytest.mark.long
+def test_every_small_run_has_valid_settings(regenerate, monkeypatch):
+    monkeypatch.syspath_prepend(str(EXPERIMENTS / "reproduce"))
+    choose = importlib.import_module("settings").choose
+    for job in regenerate.JOBS:
+        if job.script.startswith(("lm_", "vlm_")) and not find_spec("peft"):
+            continue
+        script = importlib.import_module(Path(job.script).stem)
+        record = json.loads(regenerate.expected(f"{job.name}.record.json").read_text())
+        arguments = regenerate.small_arguments(job, record)
+        settings = choose(script.QUICK, script.FULL, None, arguments)
+        assert settings != script.FULL, job.name
+        assert set(job.whole) <= set(record["calls"][0]["settings"]), job.name

@@ -1,0 +1,216 @@
+"""The jobs of ``regenerate.py``: which script produces which committed files."""
+
+import json
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+MEASURED = r"(?!simulated_).*(seconds|cpu_s|peak_gb).*"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Job:
+    """The calls of one script that produce some committed files.
+
+    Attributes:
+        name: Name of the job and of its record.
+        script: Path below ``experiments``.
+        files: Path below the script's output folder, by committed name.
+        calls: The overrides of each call of the full preset. The calls share their
+            output folder, and the files are taken after the last.
+        expected_errors: Prefixes of the errors that count as a sweep case's result.
+        whole: The settings that the small run of ``--check`` takes from the record, to
+            reach every method of the committed tables. The rest is the quick preset.
+        small: Further overrides of the small run.
+        measured: Pattern of the columns with measured time or memory, which ``--check``
+            ignores.
+        unchecked: Why the job has no small run, if it has none.
+    """
+
+    name: str
+    script: str
+    files: dict[str, str]
+    calls: tuple[tuple[str, ...], ...] = ((),)
+    expected_errors: tuple[str, ...] = ()
+    # These do not affect the files, so they stay out of the digest of the repr.
+    whole: tuple[str, ...] = field(default=(), repr=False)
+    small: tuple[str, ...] = field(default=(), repr=False)
+    measured: str = field(default=MEASURED, repr=False)
+    unchecked: str = field(default="", repr=False)
+
+
+def job(name: str, *outputs: str, script: str = "", **more: Any) -> Job:
+    """Return a job.
+
+    The output ``a.csv`` is committed as ``<name>.csv``, and ``b=a.csv`` as
+    ``<name>_b.csv``. The script is ``<name>.py`` unless given.
+    """
+    files = {}
+    for output in outputs:
+        part, _, path = output.rpartition("=")
+        files[name + (f"_{part}" if part else "") + Path(path).suffix] = path
+    return Job(name=name, script=script or f"{name}.py", files=files, **more)
+
+
+def overrides(**values: Any) -> tuple[str, ...]:
+    """Return settings as ``key=value`` arguments."""
+    return tuple(f"{key}={json.dumps(value)}" for key, value in values.items())
+
+
+MNIST = ('data=["mnist"]', 'places=["one model"]')
+MANIF = '"manif-smc, input","manif-centroid","fine-tune","salun","scrub"'
+MANIF_ON_MNIST = (
+    f'methods=["manif-smc",{MANIF},"l1-sparse","sfron","sfron + dual",'
+    '"boundary-shrink"]'
+)
+DUAL_PAIRS = [
+    base + variant
+    for base in ("neg-grad-plus", "salun", "scrub", "sfron")
+    for variant in ("", " + dual")
+]
+CIFAR = ('data=["cifar10"]', 'places=["one model"]', 'settings=["random-10"]')
+COMPARED = ("data", "places", "methods", "extra_metrics")
+TWO_SEEDS = overrides(seeds=[0, 1])  # for columns with a standard deviation
+JOBS = (
+    job(
+        "audit_grid",
+        "table.csv",
+        small=overrides(replicas=40, rounds=10),
+        whole=("most",),
+    ),
+    job("audit_tight", "table.csv", small=overrides(replicas=40), whole=("instances",)),
+    job(
+        "certified_images",
+        "table.csv",
+        "certified_images.png",
+        small=overrides(pixel_rounds=2),
+        whole=("on_pixels",),
+    ),
+    job(
+        "certified_networks", "table.csv", "accuracy.png", whole=("networks", "kernel")
+    ),
+    job("certified_rewind", "table.csv", "certified_rewind.png"),
+    job("certified_rewind_nonconvex", "table.csv"),
+    job("churn", "table.csv", "rounds.png"),
+    job(
+        "compare_methods",
+        "table.csv",
+        "dual=dual.csv",
+        "compare_methods.png",
+        whole=("methods", "places"),
+    ),
+    job(
+        "compare_methods_manif",
+        "table.csv",
+        script="compare_methods.py",
+        calls=((*MNIST, MANIF_ON_MNIST, "seeds=[300,301,302]", "extra_metrics=false"),),
+        whole=COMPARED,
+    ),
+    job(
+        "compare_methods_manif_cifar10",
+        "table.csv",
+        script="compare_methods.py",
+        calls=((*CIFAR, f"methods=[{MANIF}]", "seeds=[300]", "extra_metrics=false"),),
+        whole=(*COMPARED, "settings", "seeds"),
+    ),
+    job(
+        "compare_methods_mnist",
+        "dual=dual.csv",
+        script="compare_methods.py",
+        calls=((*MNIST, f"methods={json.dumps(DUAL_PAIRS)}", "extra_metrics=false"),),
+        whole=COMPARED,
+    ),
+    job("deletion_capacity", "table.csv", "deletion_capacity.png", small=TWO_SEEDS),
+    job("dilution", "table.csv", "dilution.png"),
+    job("epidemic_learning", "table.csv", "accuracy.png"),
+    job(
+        "gossip_algorithms",
+        "table.csv",
+        "gossip_algorithms.png",
+        small=overrides(of_a_family=100),
+        measured="",
+    ),
+    job(
+        "graph_unlearning_verify",
+        "table.csv",
+        "lines=lines.csv",
+        calls=((), ('graphs=["coauthor-cs"]', 'backbones=["gcn"]', "epochs=50")),
+        small=overrides(epochs=20),
+        whole=("backbones", "methods"),
+    ),
+    job("influence_spread", "table.csv"),
+    job("lm_lune", "table.csv", "ring=ring.csv"),
+    job("lm_reinfection", "table.csv", "known.png", whole=("aggregations", "keep")),
+    job("lm_stealthy_attack", "table.csv", "utility.png"),
+    job("lm_tofu_tiny", "table.csv", whole=("methods",)),
+    job("mnist_forgetting", "table.csv"),
+    job(
+        "one_shot",
+        "convex=convex.csv",
+        "networks=networks.csv",
+        "one_shot.png",
+        whole=("features", "models"),
+    ),
+    job("pairwise_privacy", "table.csv", "epsilon.png", small=TWO_SEEDS),
+    job("poisoned_peer", "table.csv", "reach.png", whole=("rules",)),
+    job("random_conv", "table.csv"),
+    job("reconstruction", "summary.csv"),
+    job("reproduce_ahsan2026", "table.csv", script="reproduce/ahsan2026.py"),
+    job(
+        "reproduce_lamri2026",
+        "table.csv",
+        "summary.md",
+        "lamri2026.png",
+        script="reproduce/lamri2026.py",
+        small=overrides(rounds=100),
+        whole=("arms", "nominal_epsilons"),
+    ),
+    job(
+        "reproduce_wu2026",
+        "removal=removal.csv",
+        "slopes=slopes.csv",
+        "wu2026.png",
+        script="reproduce/wu2026.py",
+        whole=("models", "caps"),
+    ),
+    job(
+        "server_baselines",
+        "server_baselines.csv",
+        "server_baselines.png",
+        small=overrides(networks=["server", "ring"], seeds=[0, 1]),
+        whole=("protocols",),
+    ),
+    job(
+        "sweep_privacy",
+        "full/table.csv",
+        "full/figures/privacy-utility.png",
+        small=overrides(
+            name="full", epsilons=[1.0, 8.0], seeds=[0, 1], rounds=200, jobs=1
+        ),
+    ),
+    job(
+        "sweep_topology",
+        "full/families.csv",
+        "correlations=full/correlations.csv",
+        "full/figures/front-against-gap.png",
+        small=overrides(name="full", peers=[9], jobs=1),
+    ),
+    job(
+        "unlearning_benchmark",
+        "unlearning_benchmark.csv",
+        "unlearning_benchmark.png",
+        "summary=unlearning_benchmark_summary.md",
+        expected_errors=("UnsupportedRequestError:", "UnsupportedModelError:"),
+        small=overrides(seeds=[1, 2], rounds=20),
+        whole=("models", "requests", "protocols"),
+    ),
+    job("vlm_siu", "table.csv", "answers.png"),
+    job(
+        "vlm_siu_smolvlm",
+        "smolvlm.csv",
+        script="vlm_siu.py",
+        calls=(("pretrained=true",),),
+        unchecked="every run needs the pretrained model",
+    ),
+    job("walks", "table.csv", whole=("caps",)),
+)
