@@ -128,6 +128,7 @@ JOBS = (
         "table.csv",
         "gossip_algorithms.png",
         small=overrides(of_a_family=100),
+        whole=("rounds",),
         measured="",
     ),
     job(
@@ -135,8 +136,8 @@ JOBS = (
         "table.csv",
         "lines=lines.csv",
         calls=((), ('graphs=["coauthor-cs"]', 'backbones=["gcn"]', "epochs=50")),
-        small=overrides(epochs=20),
-        whole=("backbones", "methods"),
+        small=overrides(graphs=["cora"], epochs=50),
+        whole=("backbones", "methods", "fraction"),
     ),
     job("influence_spread", "table.csv"),
     job("lm_lune", "table.csv", "ring=ring.csv"),
@@ -152,7 +153,7 @@ JOBS = (
         whole=("features", "models"),
     ),
     job("pairwise_privacy", "table.csv", "epsilon.png", small=TWO_SEEDS),
-    job("poisoned_peer", "table.csv", "reach.png", whole=("rules",)),
+    job("poisoned_peer", "table.csv", "reach.png", whole=("rules", "peers")),
     job("random_conv", "table.csv"),
     job("reconstruction", "summary.csv"),
     job("reproduce_ahsan2026", "table.csv", script="reproduce/ahsan2026.py"),
@@ -184,9 +185,7 @@ JOBS = (
         "sweep_privacy",
         "full/table.csv",
         "full/figures/privacy-utility.png",
-        small=overrides(
-            name="full", epsilons=[1.0, 8.0], seeds=[0, 1], rounds=200, jobs=1
-        ),
+        small=overrides(name="full", epsilons=[1.0, 8.0], seeds=[0, 1], jobs=1),
     ),
     job(
         "sweep_topology",
