@@ -23,8 +23,8 @@ SAYS = {
     r".*r0, 1 sample: certified.*1 forgotten",
     "own_model": r"newton-fisher[^\n]*heuristic",
     "forget_a_peer": (  # also the figures of the README's example
-        r"\(before\) +[78]\d\.\d %.*newton-fisher +0\.\d %.*rr-du[^\n%]* 0\.\d %"
-        r".*fine-tune +5\d\.\d %.*CERTIFIED — newton-fisher"
+        r"\(before\) +[78]\d\.\d .*newton-fisher +0\.\d .*rr-du +0\.\d "
+        r".*fine-tune +5\d\.\d .*CERTIFIED — newton-fisher"
     ),
     "influence_figure": r"reached all peers by round \d",
     "sweep_for_a_paper": r"(shrink +\d[^\n]* ± .*newton-fisher[^\n]*certified.*){2}",
