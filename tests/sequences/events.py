@@ -61,7 +61,11 @@ class Request:
         return not self.options and self.kind == "samples"
 
     def outcome(self, run):
-        return unlearn(run, request_on(run, self.kind), self.protocol)
+        protocol = self.protocol
+        if getattr(protocol, "delta0", "") == "assumed" and 0 < run.model.l2 < 1e-5:
+            # What is assumed has to be true, and these minimizers lie over 100 apart.
+            protocol = replace(protocol, residual_cap=1000.0)
+        return unlearn(run, request_on(run, self.kind), protocol)
 
 
 def alternatives(entry):
