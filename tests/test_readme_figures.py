@@ -70,12 +70,18 @@ def test_the_headline_gaps_are_those_of_the_tuned_benchmark():
     table = pd.read_csv(EXPECTED / "unlearning_benchmark.csv")
     table = table.query("request == 'backdoor' and budget == '20'")
     gaps = table.set_index(["model", "method"])["gap"]
+    claims = table.fillna({"claim": "none"}).groupby("method")["claim"]
     rows = table_rows(README, "gap, MLP")
     assert len(rows) > 3
     for row in rows:
         method = row["protocol"].strip("`").replace("no unlearning", "before")
         assert rounds_to(100 * gaps["logistic", method], row["gap, softmax"]), method
         assert rounds_to(100 * gaps["mlp", method], row["gap, MLP"]), method
+        stated = re.findall(
+            "exact|certified|conditional|heuristic|none", row["guarantee"]
+        )
+        issued = claims.get_group(method).str.removeprefix("certified_")
+        assert stated == list(dict.fromkeys(issued)), method
 
 
 def test_the_exact_headline_result_is_that_of_the_committed_table():
