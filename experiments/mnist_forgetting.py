@@ -161,7 +161,7 @@ def forgetting(settings: Settings, data: PeerData, seed: int):
     request = ForgetRequest.samples(
         peer=settings.peer, fraction=settings.fraction, seed=seed
     )
-    outcome = unlearn(run, request, NewtonFisher(solver="newton"), reference=True)
+    outcome = unlearn(run, request, NewtonFisher(), reference=True)
     retained = data.without(outcome.request)
     exact = exact_minimizer(run, retained, gradient_norm=1e-8)
     objective = network_objective(run, retained)
