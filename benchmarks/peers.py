@@ -36,8 +36,9 @@ from dfl_unlearn.engine.config import KernelName
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
 HEAD = (
-    "| model | against | peers | cores | kernel | ms per round: theirs, ours "
-    "| accuracy: theirs, ours | speed-up (range) |\n" + "| --- " * 8 + "|\n"
+    "| model | against | peers | cores | kernel | their ms per round "
+    "| our ms per round | their accuracy | our accuracy | speed-up | lowest "
+    "| highest |\n" + "| --- " * 12 + "|\n"
 )
 OURS, LOOP = "ours", "loop"
 SOURCES = {
@@ -211,18 +212,21 @@ def line_of(row: dict[str, Any]) -> str:
     race = RACES[row["race"]]
     cells = [row["race"], row["against"], f"{race.peers:,}", race.cores]
     if "skipped" in row:
-        cells += ["", "", "", f"skipped: {row['skipped']}"]
+        cells += [*[""] * 5, f"skipped: {row['skipped']}", "", ""]
     else:
-        ratio = f"{row['ratio']:.3g}"
-        if row["least"] < row["most"]:
-            ratio += f" ({row['least']:.3g} to {row['most']:.3g})"
+        ratios = [f"{row[key]:.3g}" for key in ("ratio", "least", "most")]
+        if row["least"] == row["most"]:
+            ratios[1:] = "", ""
         if not row["same_work"]:
-            ratio = f"not the same work: models {row['models_apart']:.0%} apart"
+            apart = f"not the same work: models {row['models_apart']:.0%} apart"
+            ratios = [apart, "", ""]
         cells += [
             row["kernel"],
-            f"{row['their_ms']:.0f}, {row['our_ms']:.1f}",
-            f"{row['their_accuracy']:.3f}, {row['our_accuracy']:.3f}",
-            ratio,
+            f"{row['their_ms']:.0f}",
+            f"{row['our_ms']:.1f}",
+            f"{row['their_accuracy']:.3f}",
+            f"{row['our_accuracy']:.3f}",
+            *ratios,
         ]
     return f"| {' | '.join(map(str, cells))} |"
 

@@ -69,10 +69,8 @@ TOLERANCE = 0.02  # of the final accuracies, since each program shuffles differe
 ZOO_PEERS = 10
 RESULTS = Path("runs/benchmarks/whole_job")
 HEAD = (
-    "| model | against | peers | seconds: theirs, ours "
-    "| test accuracy after retraining: theirs, ours | speed-up |\n"
-    + "| --- " * 6
-    + "|\n"
+    "| model | against | peers | their seconds | our seconds | their test accuracy "
+    "| our test accuracy | speed-up |\n" + "| --- " * 8 + "|\n"
 )
 PHASES_HEAD = f"| model | seconds | {' | '.join(PHASES)} |\n" + "| --- " * 8 + "|\n"
 
@@ -267,9 +265,9 @@ def comparison_line(job: Job, who: str, found: dict[str, list[Result]]) -> str:
     """Return a line of the table that begins with ``HEAD``."""
     sides = found[who], found[OURS]
     theirs, ours = (median(each.seconds for each in side) for side in sides)
-    scores = ", ".join(f"{side[0].scores['retrain test']:.3f}" for side in sides)
+    scores = [f"{side[0].scores['retrain test']:.3f}" for side in sides]
     ratio = f"{theirs / ours:.3g}" if same_scores(*sides) else "final scores differ"
-    cells = job.model, who, job.peers, f"{theirs:.1f}, {ours:.1f}", scores, ratio
+    cells = job.model, who, job.peers, f"{theirs:.1f}", f"{ours:.1f}", *scores, ratio
     return f"| {' | '.join(map(str, cells))} |"
 
 

@@ -86,7 +86,7 @@ def test_a_missing_program_is_skipped_and_keeps_its_row(peers, capsys):
     assert "skipped: No module named 'gossipy'; see https:" in capsys.readouterr().out
     assert peers.PAGE.read_text() == (
         f"{peers.HEAD}| mlp | gossipy | old |\n"
-        "| mlp | loop | 100 | 1 | k | 500, 100.0 | 0.900, 0.900 | 5 |\n\nend"
+        "| mlp | loop | 100 | 1 | k | 500 | 100.0 | 0.900 | 0.900 | 5 |  |  |\n\nend"
     )
 
 
