@@ -2,8 +2,8 @@
 
 Run ``python tests/released/record.py NUMBER`` with that release first on the import
 path. It writes ``release<NUMBER>.tar.xz``, with committed requests and sweeps, and adds
-the release's defaults to ``defaults.json``. For the present version, which is not
-released, ``--defaults`` writes only the latter.
+the release's modules, names and commands to ``interface.txt`` and its defaults to
+``defaults.json``. Between releases, ``--defaults`` writes only the last.
 """
 
 import contextlib
@@ -142,6 +142,34 @@ def _flat(name, value):
         yield name, repr(sorted(value) if isinstance(value, frozenset) else value)
 
 
+def interface():
+    """Yield each module, top-level name and command, with its parameters or options."""
+    from typer.main import get_command
+
+    package = import_module("dfl_unlearn")
+    for module in pkgutil.walk_packages(package.__path__, "dfl_unlearn."):
+        if not module.name.endswith("__main__"):
+            yield f"module {module.name}", []
+    for name in package.__all__:
+        parameters = []
+        with contextlib.suppress(TypeError, ValueError):  # it has no signature
+            parameters = list(inspect.signature(getattr(package, name)).parameters)
+        yield f"name dfl_unlearn:{name}", parameters
+    commands = get_command(import_module("dfl_unlearn.cli").app).commands
+    for name, command in commands.items():
+        options = [o for p in command.params for o in p.opts + p.secondary_opts]
+        yield f"command {name}", [o for o in options if o.startswith("--")]
+
+
+def extend_interface(place):
+    rows = [line.split() for line in place.read_text().splitlines()]
+    entries = {f"{kind} {name}": words for kind, name, *words in rows}
+    for key, words in interface():
+        entries[key] = list(dict.fromkeys([*entries.get(key, []), *words]))
+    lines = (" ".join([key, *words]) + "\n" for key, words in entries.items())
+    place.write_text("".join(sorted(lines)))
+
+
 def write_folders(release):
     """Write the inputs, the runs and the sweeps into the working directory."""
     from dfl_unlearn.sweeps import Sweep, run_sweep
@@ -184,6 +212,7 @@ def main(number, *options):
     place.write_text(json.dumps(known, indent=0, sort_keys=True) + "\n")
     if "--defaults" in options:
         return
+    extend_interface(HERE / "interface.txt")
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         write_folders(int(number))
         with tarfile.open(HERE / f"release{number}.tar.xz", "w:xz") as archive:

@@ -1,6 +1,6 @@
 """Modules, names, parameters and command options of released versions still exist.
 
-``interface.txt`` lists the modules of both releases, and the names that their
+``interface.txt`` lists the modules of all releases, and the names that their
 documentation offers.
 """
 
