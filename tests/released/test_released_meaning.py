@@ -32,7 +32,9 @@ from dfl_unlearn.errors import ReplayDivergedError
 from dfl_unlearn.experiment import load_experiment, read_experiment
 from dfl_unlearn.experiment.config_files import with_release_defaults
 from dfl_unlearn.experiment.sweeps.plan_file import with_folder_version_defaults
+from dfl_unlearn.simulation.folder import cross_platform_tolerance
 from dfl_unlearn.unlearning.contracts import unlearners
+from dfl_unlearn.unlearning.storage import replay_committed_requests
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
@@ -68,6 +70,8 @@ COMMITTED = [
     for release in RELEASES[since - 1 :]
 ]
 RETIRED = (2, "mlp.newton-fisher")
+WITH_MODEL_NORM = ("newton-fisher", "rr-du", "noisy-fine-tune", "one-shot-newton")
+MEASURED = [x for x in COMMITTED if x[1].endswith(WITH_MODEL_NORM) and x != RETIRED]
 
 
 @pytest.mark.long
@@ -88,6 +92,31 @@ def test_a_replay_gives_the_stored_model_or_changes_nothing(release, name):
         assert contents(folder) == before
     else:
         assert distance(restored, stored) <= ACROSS_PROCESSORS
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("release", "name"), MEASURED)
+def test_stored_measurements_agree_with_a_replay_that_rounds_differently(
+    release, name, monkeypatch
+):
+    carry_out = replay_committed_requests.carried_out_again
+
+    def rounded(*args, **kwargs):
+        outcome = carry_out(*args, **kwargs)
+        params = outcome.state.params * (1 + 1e-6)
+        return replace(outcome, state=replace(outcome.state, params=params))
+
+    monkeypatch.setattr(replay_committed_requests, "carried_out_again", rounded)
+    monkeypatch.setattr(
+        cross_platform_tolerance, "processor_and_libraries", lambda: ["another"]
+    )
+    folder = Path("runs", name)
+    stored = load_run(folder).state
+    for pattern in ("final.safetensors", "state.safetensors", "state-sketch.json"):
+        for place in folder.rglob(pattern):
+            place.unlink()
+    restored = resume_and_replay_requests(folder).state
+    assert 0 < distance(restored, stored) <= ACROSS_PROCESSORS
 
 
 @pytest.mark.parametrize(("release", "name"), [RETIRED])

@@ -259,6 +259,16 @@ def test_rounding_does_not_excuse_other_bits_from_the_same_start(tmp_path):
         restored(tmp_path)
 
 
+def test_fine_tuning_without_a_sketch_must_repeat_its_number_of_gradients(tmp_path):
+    with elsewhere():
+        commit(trained(tmp_path), FineTune(rounds=2))
+    as_released(tmp_path)
+    place = tmp_path / "outcomes/r0.fine-tune/outcome.json"
+    edit(place, lambda known: known["cost"].update(sample_gradients=1))
+    with pytest.raises(ReplayDivergedError, match="the number of gradients must be"):
+        restored(tmp_path)
+
+
 @pytest.mark.parametrize("later", ["rounds", "copy"])
 def test_later_rounds_or_a_kept_copy_verify_a_result_without_a_sketch(tmp_path, later):
     with elsewhere():
