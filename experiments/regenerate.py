@@ -1,6 +1,6 @@
 """Regenerate the committed tables and figures in ``experiments/expected``.
 
-    python experiments/regenerate.py --check           # which tables changed; minutes
+    python experiments/regenerate.py --check           # which tables changed
     python experiments/regenerate.py --list            # the known states; runs nothing
     python experiments/regenerate.py reconstruction    # jobs or files, by name
     python experiments/regenerate.py                   # all but current and unchanged
@@ -17,7 +17,7 @@ from git and with the present code, and compares the tables without measured tim
 replaces no file, and exits with 1 if a table changed. "Unchanged in a small run" needs
 unedited scripts, the record's main libraries, and numbers for every method and column
 of the committed tables; otherwise the job is "not checked". A small run cannot show a
-change that needs the full size, dataset or pretrained model, or one of a figure alone.
+change that needs the full size or dataset, or one of a figure alone.
 """
 
 import argparse

@@ -71,6 +71,9 @@ DUAL_PAIRS = [
 CIFAR = ('data=["cifar10"]', 'places=["one model"]', 'settings=["random-10"]')
 COMPARED = ("data", "places", "methods", "extra_metrics")
 TWO_SEEDS = overrides(seeds=[0, 1])  # for columns with a standard deviation
+# The boundary methods need a class, and the attack success rate needs a backdoor.
+TWO_FORGET_SETS = overrides(settings=["class", "backdoor"])
+PRETRAINED = ("model", "revision", "answer_tokens")
 JOBS = (
     job(
         "audit_grid",
@@ -97,6 +100,7 @@ JOBS = (
         "table.csv",
         "dual=dual.csv",
         "compare_methods.png",
+        small=TWO_FORGET_SETS,
         whole=("methods", "places"),
     ),
     job(
@@ -104,6 +108,7 @@ JOBS = (
         "table.csv",
         script="compare_methods.py",
         calls=((*MNIST, MANIF_ON_MNIST, "seeds=[300,301,302]", "extra_metrics=false"),),
+        small=TWO_FORGET_SETS,
         whole=COMPARED,
     ),
     job(
@@ -127,7 +132,7 @@ JOBS = (
         "gossip_algorithms",
         "table.csv",
         "gossip_algorithms.png",
-        small=overrides(of_a_family=100),
+        small=overrides(of_a_family=100, seeds=[1]),  # its walk reaches every peer
         whole=("rounds",),
         measured="",
     ),
@@ -140,10 +145,33 @@ JOBS = (
         whole=("backbones", "methods", "fraction"),
     ),
     job("influence_spread", "table.csv"),
-    job("lm_lune", "table.csv", "ring=ring.csv"),
-    job("lm_reinfection", "table.csv", "known.png", whole=("aggregations", "keep")),
-    job("lm_stealthy_attack", "table.csv", "utility.png"),
-    job("lm_tofu_tiny", "table.csv", whole=("methods",)),
+    job(
+        "lm_lune",
+        "table.csv",
+        "ring=ring.csv",
+        small=overrides(step_share=0.33),
+        whole=PRETRAINED,
+    ),
+    job(
+        "lm_reinfection",
+        "table.csv",
+        "known.png",
+        small=overrides(width=64, steps=300, rounds=4),
+        whole=("aggregations", "keep"),
+    ),
+    job(
+        "lm_stealthy_attack",
+        "table.csv",
+        "utility.png",
+        small=overrides(steps=4),
+        whole=PRETRAINED,
+    ),
+    job(
+        "lm_tofu_tiny",
+        "table.csv",
+        small=overrides(width=64, steps=200),
+        whole=("methods",),
+    ),
     job("mnist_forgetting", "table.csv"),
     job(
         "one_shot",
@@ -203,13 +231,18 @@ JOBS = (
         small=overrides(seeds=[1, 2], rounds=20),
         whole=("models", "requests", "protocols"),
     ),
-    job("vlm_siu", "table.csv", "answers.png"),
+    job(
+        "vlm_siu",
+        "table.csv",
+        "answers.png",
+        whole=("width", "layers", "training_steps", "steps"),
+    ),
     job(
         "vlm_siu_smolvlm",
         "smolvlm.csv",
         script="vlm_siu.py",
         calls=(("pretrained=true",),),
-        unchecked="every run needs the pretrained model",
+        unchecked="the steps of its variants cannot be reduced",
     ),
     job("walks", "table.csv", whole=("caps",)),
 )
