@@ -47,7 +47,6 @@ from dfl_unlearn.unlearning.apply import carried_out_again
 from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocol_json import check_not_retired, protocol_of
-from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.storage.attempt_folders import KERNELS
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
@@ -173,11 +172,6 @@ def compared_replay(
     return replace(outcome, attempt=key), verified
 
 
-def only_trains(outcome: Outcome) -> bool:
-    """Return whether a request only ran more of the rounds that the losses verify."""
-    return type(outcome.protocol) is FineTune and outcome.protocol.epsilon is None
-
-
 def check_not_erased(folder: RunFolder, cause: Exception | None = None) -> None:
     """Reject a replay once the files that it needs have been erased."""
     if ERASED in read_manifest(folder):
@@ -241,10 +235,11 @@ def _agrees_with_record(
     with reraise_as_corruption(folder.path(f"{entry.at}/outcome.json")):
         for name, stored in (norms | known["trace"]).items():
             check(name, {**outcome.info, **outcome.trace}.get(name, ()), stored)
-        if only_trains(outcome):  # other protocols' counts differ between versions
-            work = known["cost"]["sample_gradients"]
-            check("the number of gradients", outcome.cost.sample_gradients, work)
-    return "model_norm" in norms
+        if "model_norm" in norms:  # it verifies more, and counts have been corrected
+            return True
+        work = known["cost"]["sample_gradients"]
+        check("the number of gradients", outcome.cost.sample_gradients, work)
+    return False
 
 
 def _attempt_from_entries(

@@ -61,11 +61,12 @@ from dfl_unlearn.simulation.resuming import (
     verify_repeated_training,
 )
 from dfl_unlearn.simulation.simulator import resume
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.storage.replay_committed_requests import (
     check_not_erased,
     check_samples_kept,
     compared_replay,
-    only_trains,
     unverifiable,
 )
 
@@ -200,7 +201,7 @@ def _rebuild_checkpoint(
             run = outcome.as_run()
             if verified:
                 doubtful = None
-            elif not (rounded and only_trains(outcome)):
+            elif not (rounded and _only_trains(outcome)):
                 doubtful = lost.requests[k]
             replayed = state_digest(run.state)
     final = advanced(run, manifest["round"], len(requests))
@@ -236,6 +237,11 @@ def _rebuild_checkpoint(
         keep=2,
     )
     return lost
+
+
+def _only_trains(outcome: Outcome) -> bool:
+    """Return whether a request only ran more of the rounds that the losses verify."""
+    return type(outcome.protocol) is FineTune and outcome.protocol.epsilon is None
 
 
 def _train_until(

@@ -259,11 +259,12 @@ def test_rounding_does_not_excuse_other_bits_from_the_same_start(tmp_path):
         restored(tmp_path)
 
 
-def test_fine_tuning_without_a_sketch_must_repeat_its_number_of_gradients(tmp_path):
+@pytest.mark.parametrize("protocol", ["fine-tune", "at-peer"])
+def test_without_a_sketch_or_norm_the_gradients_must_agree(tmp_path, protocol):
     with elsewhere():
-        commit(trained(tmp_path), FineTune(rounds=2))
+        commit(trained(tmp_path), protocol)
     as_released(tmp_path)
-    place = tmp_path / "outcomes/r0.fine-tune/outcome.json"
+    (place,) = tmp_path.glob("outcomes/*/outcome.json")
     edit(place, lambda known: known["cost"].update(sample_gradients=1))
     with pytest.raises(ReplayDivergedError, match="the number of gradients must be"):
         restored(tmp_path)
