@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -45,7 +45,6 @@ from dfl_unlearn.unlearning.attempt_identity import (
     identify_attempt,
     protocol_settings_json,
 )
-from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 from dfl_unlearn.unlearning.checks import (
     check_attempt,
     check_conditions_listed,
@@ -314,10 +313,12 @@ class _UnlearningAttempt:
 
             self.storage = OutcomeFolder.open(folder, self.request, self.protocol, run)
         ledger = run.ledger.fork() if self.storage is None else self.storage.ledger(run)
-        ledger.attempt = self.identity
         try:
-            earlier = self.storage is not None and self.storage.predates_kernels
-            with earlier_arithmetic(earlier):
+            with nullcontext() if self.storage is None else self.storage.as_begun():
+                if self.storage is not None and self.identity is not None:
+                    # The key of a resumed attempt is that of the release that began it.
+                    self.identity = identify_attempt(run, self.request, self.protocol)
+                ledger.attempt = self.identity
                 yield ledger
         except BaseException:
             if self.storage is not None:

@@ -8,14 +8,18 @@ reusing the ledger entries and releases already written.
 """
 
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import from_json, to_json, together
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import flatten_personal_state, personal_digest
@@ -38,6 +42,12 @@ from dfl_unlearn.simulation.folder.run_io import (
     request_to_dict,
 )
 from dfl_unlearn.simulation.training_cache.retrained_references import write_reference
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_3,
+    active_release,
+    algorithms_of,
+)
+from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocol_json import check_not_retired, form_of
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_to_json
@@ -46,6 +56,10 @@ from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 ATTEMPT = "attempt.json"
 KERNELS = "kernels"
 """Key in ``ATTEMPT``; one of version 0.2.0 or earlier lacks it."""
+ALGORITHMS = "algorithms"
+"""Key in ``ATTEMPT`` of the release whose algorithms it uses."""
+ATTEMPT_FORMAT = 2
+"""Format 2 adds ``ALGORITHMS``; format 1 has those of version 0.3.0."""
 OUTCOME_FORMAT = 2
 """Format 2 adds ``preparation`` and ``cost.computing_peers``; format 1 has None."""
 
@@ -84,7 +98,8 @@ class OutcomeFolder:
         # is part of the noise key, must not be given to another request.
         with together():
             arithmetic = {PLATFORMS: [this_platform(run.info)], KERNELS: True}
-            folder.write_json(f"{rel}/{ATTEMPT}", {**wanted, **arithmetic})
+            version = {"format": ATTEMPT_FORMAT, ALGORITHMS: active_release()}
+            folder.write_json(f"{rel}/{ATTEMPT}", wanted | arithmetic | version)
             asked = {"format": 1, **request_to_dict(request)}
             folder.write_json(f"{rel}/request.json", asked)
         folder.remove_leftovers(rel)
@@ -95,10 +110,17 @@ class OutcomeFolder:
         """The attempt's ledger, durable before anything is released."""
         return self.folder.path(f"{self.rel}/{LEDGER}")
 
-    @property
-    def predates_kernels(self) -> bool:
-        """Whether the attempt was begun with ``earlier_arithmetic``."""
-        return KERNELS not in self.folder.read_json(f"{self.rel}/{ATTEMPT}")
+    @contextmanager
+    def as_begun(self) -> Iterator[None]:
+        """Make protocols use the algorithms and arithmetic that began the attempt."""
+        rel = f"{self.rel}/{ATTEMPT}"
+        attempt = self.folder.read_json(rel)
+        release = attempt.get(ALGORITHMS, VERSION_0_3)
+        with reraise_as_corruption(self.folder.path(rel)):
+            validate.one_of((1, ATTEMPT_FORMAT), format=attempt.get("format", 1))
+            validate.integer(algorithms=release, at_least=1, at_most=RELEASE)
+        with algorithms_of(release), earlier_arithmetic(KERNELS not in attempt):
+            yield
 
     def ledger(self, run: TrainedRun) -> PrivacyLedger:
         """Return a fork of the run's ledger that is bound to the attempt.
@@ -261,7 +283,6 @@ def _attempt_identity(
 ) -> dict[str, Any]:
     """Return the identity of an attempt: protocol, state, ledger and rejections."""
     attempt: dict[str, Any] = {
-        "format": 1,
         "protocol": form_of(protocol),
         "base": state_digest(run.state),
         "round": run.state.round,
@@ -273,11 +294,12 @@ def _attempt_identity(
     return plain
 
 
-def _without_platforms(attempt: object) -> object:
-    """Return a stored attempt's identity; any platform may continue the attempt."""
+def _stored_identity(attempt: object) -> object:
+    """Return a stored attempt's identity; any platform or version may continue it."""
     if not isinstance(attempt, dict):
         return attempt
-    return {k: x for k, x in attempt.items() if k not in (PLATFORMS, KERNELS)}
+    circumstances = ("format", PLATFORMS, KERNELS, ALGORITHMS)
+    return {k: x for k, x in attempt.items() if k not in circumstances}
 
 
 def _is_interrupted_attempt(
@@ -287,6 +309,6 @@ def _is_interrupted_attempt(
     return (
         not folder.path(f"{rel}/outcome.json").is_file()
         and folder.path(f"{rel}/{ATTEMPT}").is_file()
-        and _without_platforms(folder.read_json(f"{rel}/{ATTEMPT}")) == wanted
+        and _stored_identity(folder.read_json(f"{rel}/{ATTEMPT}")) == wanted
         and request_from_dict(folder.read_json(f"{rel}/request.json")) == request
     )

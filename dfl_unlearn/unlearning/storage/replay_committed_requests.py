@@ -44,10 +44,9 @@ from dfl_unlearn.simulation.folder.run_io import (
     stored_ledger_head,
 )
 from dfl_unlearn.unlearning.apply import carried_out_again
-from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocol_json import check_not_retired, protocol_of
-from dfl_unlearn.unlearning.storage.attempt_folders import KERNELS
+from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 
@@ -150,7 +149,7 @@ def compared_replay(
     refusals = Refusals()
     if attempt.get("refused"):
         refusals.note(np.flatnonzero(request.mask(run.data)), "")
-    with on_run_device(run.config), earlier_arithmetic(KERNELS not in attempt):
+    with on_run_device(run.config), OutcomeFolder(place, entry.at).as_begun():
         outcome = carried_out_again(
             run.replaced(refusals=refusals),
             request,

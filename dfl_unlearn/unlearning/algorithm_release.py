@@ -1,0 +1,36 @@
+"""The release whose algorithms the protocols use.
+
+A protocol's stored settings do not say how it chose its solver or route. An attempt
+therefore stores the number of its release (see ``RELEASE``), and is resumed and
+replayed within ``algorithms_of`` that release. So are the further cases of a sweep.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from dfl_unlearn._core.settings_serialization import RELEASE
+
+VERSION_0_3 = 4
+
+_ACTIVE: ContextVar[int] = ContextVar("release of the algorithms", default=RELEASE)
+
+
+@contextmanager
+def algorithms_of(release: int) -> Iterator[None]:
+    """Make protocols use the algorithms of a release."""
+    token = _ACTIVE.set(release)
+    try:
+        yield
+    finally:
+        _ACTIVE.reset(token)
+
+
+def active_release() -> int:
+    """Return the release whose algorithms are in use."""
+    return _ACTIVE.get()
+
+
+def uses_algorithms_of_0_3() -> bool:
+    """Return whether protocols must compute as version 0.3.0 or an earlier one did."""
+    return active_release() <= VERSION_0_3
