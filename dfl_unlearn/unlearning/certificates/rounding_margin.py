@@ -3,7 +3,7 @@
 from dfl_unlearn._core.assumption import Assumption
 
 ROUNDING_SHARE = 0.01
-"""Fraction of the bound by which rounding to the run's dtype may move the model."""
+"""Fraction of the bound by which rounding may move the model."""
 
 
 def rounding_assumption(rounding: float) -> Assumption:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import partial
+from unittest.mock import patch
 
 import networkx as nx
 import numpy as np
@@ -11,11 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from networks import blobs, full_batch, l6_data, logistic4
 from noises import measured, noise_of, share_noise
+from sklearn.datasets import load_diabetes
 
 from dfl_unlearn.accounting.certificate import ADAPTIVE
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_noise_std
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.engine.rejected_attempts import Refusals
@@ -35,6 +38,7 @@ from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton import correction_solvers
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
@@ -94,11 +98,15 @@ def test_the_noise_is_calibrated_to_the_public_cap_alone(run):
         assert gaussian_delta(mu, 1.0) <= 1e-5
 
 
-def test_the_release_fits_the_dtype_within_the_slack_set_aside(run):
-    outcome = unlearn(run, REQUEST, BARE)
-    assert outcome.state.params.dtype == torch.float32
+def test_the_noise_is_added_in_float64_within_the_slack_set_aside(run):
+    release = ProtocolContext.release
+    with patch.object(
+        ProtocolContext, "release", autospec=True, side_effect=release
+    ) as spy:
+        outcome = unlearn(run, REQUEST, BARE)
+    row = spy.call_args.args[1]
+    assert (row.dtype, outcome.state.params.dtype) == (torch.float64, torch.float32)
     rounding = measured(outcome, "rounding of the released model")
-    row = outcome.state.params[0]
     assert float((torch.nextafter(row, row + 1) - row).norm()) < rounding
     assert rounding <= 0.01 * BARE.residual_cap
 
@@ -525,9 +533,23 @@ def test_a_missed_cap_is_refused_before_any_charge_or_message(monkeypatch):
     assert run.ledger.entries == ()
 
 
-def test_a_cap_below_the_rounding_of_the_dtype_is_refused(run):
+@pytest.mark.parametrize("protocol", ["newton-fisher", "one-shot-newton"])
+@pytest.mark.parametrize("unit", [1, 1000])
+def test_a_regression_in_natural_units_is_certified(protocol, unit):
+    table = load_diabetes(as_frame=True, scaled=False).frame
+    table["target"] *= unit
+    data = PeerData.from_table(table, "target", peers=4, num_classes=0)
+    run = simulate("ring", data, "linear", rounds=20)
+    outcome = unlearn(run, ForgetRequest.samples(1, range(7)), protocol)
+    assert outcome.certificate.status == "certified"
+    exact = exact_minimizer(run, data.without(outcome.request)).theta
+    assert (outcome.state.mean() - exact).norm() < 0.01 * exact.norm()
+
+
+def test_a_cap_below_the_rounding_that_scales_the_noise_is_refused(run):
+    protocol = NewtonFisher(residual_cap=1e-6, calibration="oracle_residual")
     with pytest.raises(ResidualExceedsCapError, match="Train in float64") as caught:
-        unlearn(run, REQUEST, NewtonFisher(residual_cap=1e-6))
+        unlearn(run, REQUEST, protocol)
     assert "rounding may move the model by" in caught.value.evidence
     assert "rounding may" not in str(caught.value)
 
@@ -535,7 +557,7 @@ def test_a_cap_below_the_rounding_of_the_dtype_is_refused(run):
 def test_after_a_refusal_claims_on_the_same_rows_are_conditional(run):
     """Whoever asks again with another cap chooses it by the forgotten rows."""
     with pytest.raises(ResidualExceedsCapError, match="samples is conditional"):
-        unlearn(run, REQUEST, NewtonFisher(residual_cap=1e-6))
+        unlearn(run, REQUEST, NewtonFisher(residual_cap=1e-14))
     again = unlearn(run, REQUEST, NewtonFisher()).certificate
     assert again.status == "certified_conditional"
     assert again.reasons == ("settings that do not follow from a refusal: assumed",)

@@ -105,10 +105,11 @@ def bound_kind_within_cap(
     if correction.distance == math.inf or protocol.assume_stationary:
         return "none"
     if near:
+        dtype = variant.rounded_dtype(run)
+        remedy = "Rescale the targets" if dtype.itemsize == 8 else "Train in float64"
         problem = (
             "must be at least 100 times the error of rounding the released model to "
-            f"{run.state.params.dtype}, got {protocol.residual_cap:g}; nothing was "
-            "sent. Train in float64"
+            f"{dtype}, got {protocol.residual_cap:g}; nothing was sent. {remedy}"
         )
         evidence = (
             f"rounding may move the model by {rounding:.3g}, but only {slack:.3g} is "

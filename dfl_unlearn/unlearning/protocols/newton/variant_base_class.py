@@ -16,6 +16,7 @@ from dfl_unlearn.engine.personal_state import UNNOISED
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
+from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING_SHARE
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     observers_without_prior_view,
@@ -154,9 +155,17 @@ class NewtonVariant(ABC):
             return correction.distance + self.rounding_error_bound(run, correction)
         return self.protocol.residual_cap * (1 + ROUNDING_SHARE)
 
+    def rounded_dtype(self, run: TrainedRun) -> torch.dtype:
+        """Return the dtype for whose rounding error a share of the cap is reserved."""
+        # Noise is added in float64, so rounding to the run's dtype is post-processing.
+        # The noise of oracle_residual is scaled by this error, and must not vanish.
+        if self.protocol.calibration == "oracle_residual" or uses_algorithms_of_0_3():
+            return run.state.params.dtype
+        return torch.float64
+
     def rounding_error_bound(self, run: TrainedRun, correction: Correction) -> float:
-        """Return how far rounding to the run's dtype may move the corrected models."""
-        ulp = torch.finfo(run.state.params.dtype).eps
+        """Return how far rounding may move the corrected models before the noise."""
+        ulp = torch.finfo(self.rounded_dtype(run)).eps
         return 2 * ulp * self.norm_for_residual_cap(correction.rows)
 
     def add_noise(self, correction: Correction, release: Release) -> Tensor:
