@@ -15,6 +15,7 @@ from math import ceil
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
@@ -53,9 +54,7 @@ class KroneckerHessian:
         products += EIGH_PRODUCTS * (inputs**3 + outputs**3)
         self.update_cost = ceil(products / (2 * size))
         self.solve_cost = inputs + outputs
-        # Index maps between the matrix [weight, bias] and the flat vector.
-        flat, slots = torch.arange(size), (self._layer.weight, self._layer.bias)
-        self._places = np.column_stack([s.view(flat) for s in slots if s is not None])
+        self._places = matrix_places(objective)
         self._back = self._places.flatten().argsort()
 
     def update(self, theta: Tensor) -> None:
@@ -87,6 +86,14 @@ class KroneckerHessian:
         matrix = self._outputs.T @ matrix @ self._inputs / self._values
         matrix = self._outputs @ matrix @ self._inputs.T
         return torch.from_numpy(matrix.take(self._back))
+
+
+def matrix_places(objective: Objective) -> NDArray[np.int64]:
+    """Return the flat indices of a linear model's matrix [weight, bias]."""
+    layer, flat = objective._only_linear_layer, torch.arange(objective.model.size)
+    assert layer is not None
+    slots = (layer.weight, layer.bias)
+    return np.column_stack([slot.view(flat) for slot in slots if slot is not None])
 
 
 def _subsample_objective(objective: Objective, rows: int) -> Objective:

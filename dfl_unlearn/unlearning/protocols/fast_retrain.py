@@ -30,6 +30,7 @@ from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
+    subsamples,
 )
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
@@ -49,18 +50,18 @@ _Fit = tuple[str, tuple[Assumption, ...]]
 @protocols.register("fast-retrain")
 @dataclass(frozen=True, kw_only=True)
 class FastRetrain(SupportAttributes):
-    """Retrain from scratch with few gradients: by L-BFGS, or a random-walk token.
+    """Retrain from scratch with few gradients: by a solver, or a random-walk token.
 
-    A strongly convex model is solved from zero by L-BFGS, with one all-reduce for each
-    gradient. Any other model is trained from its initial parameters by the token of
+    A strongly convex model is solved from zero by the solver of ``newton-fisher``.
+    Any other model is trained from its initial parameters by the token of
     ``rr-du``, without noise. Neither reads the trained model or the forget set, so the
     status is ``exact``: the result is what the same procedure gives without the forget
     set. It is not bitwise the result of ``retrain``, which repeats gossip training.
     A ``ridge-head`` is solved in closed form at one peer, bitwise as by ``retrain``.
 
     Attributes:
-        tolerance: L-BFGS stops when the model is provably within this L2 distance of
-            the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
+        tolerance: The solver stops when the model is provably within this L2 distance
+            of the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
         hops: Hops of the token, >= 1; None chooses them as ``RrDu`` does.
 
     Example:
@@ -123,7 +124,7 @@ class FastRetrain(SupportAttributes):
         peers = ProtocolContext(self, run, request, rng)
         # Runs of version 0.1.0 would select the solvers of that version.
         peers.run = replace(run, keyed=True)
-        solve = _fit_lbfgs if _strongly_convex(run) else _fit_random_walk
+        solve = _fit_minimizer if _strongly_convex(run) else _fit_random_walk
         if isinstance(run.model, RidgeHead):
             solve = _fit_closed_form
         fit = solve(self, peers)
@@ -151,7 +152,7 @@ def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     return "least squares in closed form", run.conditions(request, steps=False)
 
 
-def _fit_lbfgs(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
+def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Minimize from zero; all peers receive every sum, so no model is sent."""
     run, request = peers.run, peers.request
     objective = network_objective(run, peers.retain)
@@ -172,7 +173,9 @@ def _fit_lbfgs(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     )
     peers.adopt(path.theta)
     conditions = run.conditions(request, start=False, steps=False)
-    return "L-BFGS from zero", (distance, *conditions)
+    large = subsamples(run.model, objective.rows)
+    solver = "subsampled Newton steps (L-BFGS if they stall)" if large else "L-BFGS"
+    return f"{solver} from zero", (distance, *conditions)
 
 
 def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:

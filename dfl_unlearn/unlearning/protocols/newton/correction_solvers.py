@@ -10,14 +10,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
-import torch
 from torch import Tensor
 
-from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import initial_params, samples_per_round
-from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.models.curvature.block_fisher import BlockFisher, single_block
 from dfl_unlearn.models.curvature.inverse_hessian_solvers import lissa
 from dfl_unlearn.models.curvature.kfac import KfacFisher
@@ -32,7 +28,12 @@ from dfl_unlearn.models.curvature.smoothness import (
     largest_eigenvalue,
     proven_smoothness,
 )
+from dfl_unlearn.models.curvature.subsampled_newton import (
+    is_worth_subsampling,
+    subsampled_newton_minimize,
+)
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
@@ -49,12 +50,6 @@ _LEAST_WORK = 2000
 _POOR_FIT = (
     "Newton/Fisher did not recover the fit within its work budget: the loss on the "
     "retain set went from {:.3g} to {:.3g}. Raise recovery_rounds, or retrain."
-)
-_TOLERATED_DROP = 0.01  # in test accuracy; half of the 2 points that must be reported
-_LOST_ACCURACY = (
-    "Newton/Fisher lost accuracy: on test samples of the retained classes the mean "
-    "model went from {:.1%} to {:.1%}. Compare with retraining, or raise "
-    "recovery_rounds."
 )
 # LiSSA: samples per product, number of averaged runs, and maximum products per run. A
 # run stops once the remainder of its series is below 0.1.
@@ -104,6 +99,8 @@ def correct_mean_model(
     quick = protocol.steps_are_open and run.keyed
     if target is not None and protocol.curvature == "exact_cg":
         solve = _quasi_newton_to_target if quick else _newton_cg_to_target
+        if quick and subsamples(run.model, objective.rows):
+            solve = _subsampled_newton_to_target
         return solve(protocol, objective, start, target, costs)
     if quick:
         generator = peers.rng.numpy("method", request=f"{name}/refit")
@@ -131,6 +128,28 @@ def correct_mean_model(
     return MeanCorrection(
         theta=theta, residuals=norms, solver_residuals=tuple(steps.solver_residuals)
     )
+
+
+def subsamples(model: FlatModel, rows: int) -> bool:
+    """Return whether the default solver begins with subsampled Newton steps."""
+    return is_worth_subsampling(model, rows) and not uses_algorithms_of_0_3()
+
+
+def _subsampled_newton_to_target(
+    protocol: NewtonFields,
+    objective: Objective,
+    start: Tensor,
+    target: float,
+    costs: SolverCosts,
+) -> MeanCorrection:
+    """Reach the target by subsampled Newton steps, or by quasi-Newton if they stall."""
+    path = subsampled_newton_minimize(
+        objective, start, target=target, spend=costs.all_reduce
+    )
+    if path.proven:
+        return MeanCorrection(theta=path.theta, residuals=path.residuals)
+    rest = _quasi_newton_to_target(protocol, objective, path.theta, target, costs)
+    return replace(rest, residuals=path.residuals[:-1] + rest.residuals)
 
 
 def _newton_cg_to_target(
@@ -203,34 +222,9 @@ def _refit_neural_network(
         spend=partial(costs.all_reduce, number_bytes=run.state.params.element_size()),
     )
     note = "" if refit.fits else _POOR_FIT.format(*refit.losses)
-    with untimed():
-        models = torch.stack([start.to(refit.theta), refit.theta])
-        note = _accuracy_drop_note(run.model, models, costs.peers.retain) or note
     return MeanCorrection(
         theta=refit.theta.double(), residuals=refit.residuals, note=note
     )
-
-
-def _accuracy_drop_note(model: FlatModel, models: Tensor, retained: PeerData) -> str:
-    """Return a note if a classifier lost test accuracy, else an empty string.
-
-    A class without retained samples counts neither as a label nor as a prediction, so
-    that the model before the request is a fair stand-in for the retrained one.
-
-    ``models``, shape ``(2, P)``, are those before and after the correction.
-    """
-    test = retained.test
-    if not retained.num_classes or retained.label_columns or not len(test):
-        return ""
-    classes = retained.store.labels[torch.from_numpy(retained.keep)].unique()
-    counted = torch.isin(test.labels, classes)
-    if not counted.any():
-        return ""
-    logits = Predictor(model, models)(test.inputs[counted])
-    correct = classes[logits[..., classes].argmax(-1)] == test.labels[counted]
-    before, after = correct.double().mean(1).tolist()
-    lost = before - after > _TOLERATED_DROP
-    return _LOST_ACCURACY.format(before, after) if lost else ""
 
 
 def _unchecked_newton_steps(

@@ -71,7 +71,8 @@ class NewtonFields(UnlearningProtocol):
             extractor. The run's data are its features (``data.features``); the
             certificate covers only ``head`` and states what the extractor was trained
             on.
-        solver: ``auto``: quasi-Newton steps down to ``residual_cap`` for a strongly
+        solver: ``auto``: quasi-Newton steps (for a linear model on large data, Newton
+            steps with a subsampled Hessian) down to ``residual_cap`` for a strongly
             convex model, and Fisher steps with bounded work for any other. ``newton``:
             plain Newton steps, which are also used if ``curvature``, ``damping``,
             ``newton_steps`` or ``assume_stationary`` is changed, or

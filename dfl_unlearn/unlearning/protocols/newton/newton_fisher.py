@@ -3,7 +3,7 @@ r"""Newton/Fisher correction with calibrated noise, broadcast to all peers.
 With the defaults, for a strongly convex model (``correct_and_release``):
 
 1. All-reduce the mean :math:`\hat\theta` of the peers' models (``common_start``).
-2. From there, minimize :math:`F^-` by L-BFGS, with one all-reduce for each gradient,
+2. From there, minimize :math:`F^-` by L-BFGS or, on large data, subsampled Newton steps
    until :math:`\|\nabla F^-(\tilde\theta)\| \le \lambda \Delta_{max}`
    (``correct_mean_model``). The minimizer is then within :math:`\Delta_{max}`.
 3. Refuse if that was not reached. Calibrate :math:`\sigma` to the **public**
