@@ -44,6 +44,8 @@ CHANGED_DEFAULTS: Mapping[int, Mapping[str, Mapping[str, Any]]] = {
     3: {"datasets table": {"legacy_cells": True}, "partitions lists": {"legacy": True}},
 }
 """The settings that restore earlier behaviour, under the last release that had it."""
+PRESENT_DEFAULTS = max(CHANGED_DEFAULTS) + 1
+"""The first release whose settings had the present defaults."""
 UNSTORED = frozenset({"map_labels", "relearning", "solver"})
 """Those that are not stored at their new default: only the release tells the value."""
 

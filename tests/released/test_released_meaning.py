@@ -254,10 +254,25 @@ def test_seeds_that_another_solver_has_added_are_kept_apart(release, monkeypatch
 
 @pytest.mark.long
 @pytest.mark.parametrize("release", [2])
-def test_joined_sweeps_keep_the_algorithms_apart(release):
+def test_joined_sweeps_keep_the_algorithms_apart(release, caplog):
     run_sweep(sweep_of(release, "protocols", (2,)), "new")
     rows = counts(SweepView.join(["sweeps/protocols", "new"]))
     assert (rows["newton-fisher (0.1.0)"], rows["newton-fisher"]) == (2, 1)
+    assert "whose solvers and routes differ" in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", [4])
+def test_further_cases_use_the_algorithms_that_began_the_sweep(release):
+    def releases(folder):
+        attempts = Path(folder).rglob("attempt.json")
+        return {json.loads(place.read_text()).get("algorithms") for place in attempts}
+
+    for seeds in ((0, 1, 2), (0, 1, 2, 3)):  # the first call rewrites the plan
+        run_sweep(sweep_of(release, "protocols", seeds), "sweeps/protocols", jobs=1)
+    run_sweep(sweep_of(release, "protocols", (0,)), "new", jobs=1)
+    assert releases("sweeps/protocols") == {None, release}
+    assert releases("new") == {RELEASE}
 
 
 @pytest.mark.long

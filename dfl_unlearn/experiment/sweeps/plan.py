@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import declared_settings
 from dfl_unlearn._core.settings_serialization import (
+    PRESENT_DEFAULTS,
     RELEASE,
     drop_options_at_legacy_value,
     release_defaults,
@@ -118,7 +119,7 @@ class Sweep:
     seeds: Sequence[int] = (0,)
     name: str = "sweep"
     earlier_defaults: bool = False
-    release: int = RELEASE
+    release: int = PRESENT_DEFAULTS
     objects: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:

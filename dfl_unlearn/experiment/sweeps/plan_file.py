@@ -30,6 +30,7 @@ from dfl_unlearn.reporting.results.sweep_cases import (
 )
 from dfl_unlearn.reporting.results.sweep_view import PLAN, shown
 from dfl_unlearn.simulation.training_cache.shared_training_index import INDEX
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3
 
 _RESOLVED = {each.name for each in fields(Experiment)} - {"events"}
 """Keys of a base that has been filled with all defaults."""
@@ -44,8 +45,15 @@ def with_folder_version_defaults(root: Path, sweep: Sweep) -> Sweep:
     return replace(sweep, earlier_defaults=earlier, release=_release_of(root, plan))
 
 
+def algorithms_of_sweep(root: Path) -> int:
+    """Return the release whose algorithms all cases of a sweep's folder use."""
+    if not (root / PLAN).is_file():
+        return RELEASE
+    return int(read_sweep_plan(root).get("algorithms", VERSION_0_3))
+
+
 def _release_of(root: Path, plan: Mapping[str, Any]) -> int:
-    """Return the number of the release that began a sweep; see ``RELEASE``."""
+    """Return the release whose defaults a sweep was begun with; see ``RELEASE``."""
     base = plan.get("base", {})
     if "format" not in base and base.keys() >= _RESOLVED:
         return 1
@@ -54,7 +62,7 @@ def _release_of(root: Path, plan: Mapping[str, Any]) -> int:
     if table and "format" in base and "legacy" not in data:
         return 2
     if not plan.get("earlier_inputs", True):
-        return RELEASE
+        return 4
     if not plan.get("earlier_defaults", True):
         return 3
     # The base may be incomplete, or a later version may have rewritten it.
@@ -63,7 +71,10 @@ def _release_of(root: Path, plan: Mapping[str, Any]) -> int:
 
 
 def serialize_plan(
-    sweep: Sweep, cases: Sequence[PlannedCase], digests: Inputs
+    sweep: Sweep,
+    cases: Sequence[PlannedCase],
+    digests: Inputs,
+    algorithms: int = RELEASE,
 ) -> dict[str, Any]:
     """Serialize for ``sweep.json``; a ``base`` valid on its own gets all defaults."""
     base = sweep.with_own_defaults(sweep.tables)
@@ -80,6 +91,7 @@ def serialize_plan(
         "base": base,
         "earlier_defaults": sweep.earlier_defaults or sweep.release == 2,
         "earlier_inputs": sweep.release <= 3,
+        "algorithms": algorithms,
         "axes": dict(sweep.axes),
         "seeds": list(sweep.seeds),
         "cases": [

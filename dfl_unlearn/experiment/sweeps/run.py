@@ -36,6 +36,7 @@ from dfl_unlearn.experiment.sweeps.failure_log import (
 )
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import (
+    algorithms_of_sweep,
     check_folder_matches_plan,
     serialize_plan,
     with_folder_version_defaults,
@@ -145,12 +146,13 @@ def run_sweep(
         start_fork_server()
     root = Path(folder)
     sweep = with_folder_version_defaults(root, sweep)
+    algorithms = algorithms_of_sweep(root)
     with showing_progress(progress), phase("planning the sweep"):
         cases = sweep.cases(pages=pages)
         objects = with_original_initial_weights(root, cases, sweep.objects)
         inputs = {case.name: inputs_of(case.experiment, objects) for case in cases}
         digests = input_digests(inputs)
-        plan = serialize_plan(sweep, cases, digests)
+        plan = serialize_plan(sweep, cases, digests, algorithms)
         sent: dict[str, bytes] = {}
         if most > 1 or engine == "ray":
             used = {key: one for case in inputs.values() for key, one in case.items()}
@@ -182,10 +184,11 @@ def run_sweep(
             if before[c.name].status not in skipped or c.name in outdated
         ]
         done = [case for case in before.values() if case.status == "done"]
-        if done and left and sweep.release < RELEASE:
+        if done and left and algorithms < RELEASE:
             _log.warning(
                 "%s was begun by an earlier version, whose defaults its further cases "
-                "get; results that docs/corrections.md lists are not computed again",
+                "get, as they get its solvers and routes; results that "
+                "docs/corrections.md lists are not computed again",
                 root,
             )
         for case in done:
@@ -206,6 +209,7 @@ def run_sweep(
                 "config": case.experiment,
                 "max_graph_mb": max_graph_mb,
                 "sharing": sharing,
+                "algorithms": algorithms,
             }
             return Task(arguments, {k: sent[k] for k in inputs[case.name] if k in sent})
 

@@ -17,6 +17,7 @@ from dfl_unlearn._core.files.deferred_flush import (
     quarantine_folder,
 )
 from dfl_unlearn._core.files.filesystem import folder_entries
+from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.errors import ConfigMismatchError, InputFileError
@@ -33,6 +34,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import case_notes
 from dfl_unlearn.reporting.results.sweep_view import CASE
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
+from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 
 _log = logging.getLogger(__name__)
 
@@ -47,12 +49,14 @@ def run_case(
     config: Experiment | Mapping[str, Any],
     max_graph_mb: int | None = None,
     sharing: Mapping[str, Any] | None = None,
+    algorithms: int = RELEASE,
 ) -> None:
     """Run or resume a case in the folder ``place``, in this process with one thread.
 
     The folder is named after the case and need not exist. ``sharing`` holds the fields
     of a ``TrainingIndex``; None disables reuse of trainings. The other arguments are as
-    in ``run_experiment``, but ``config`` may also be plain tables.
+    in ``run_experiment``, but ``config`` may also be plain tables. Protocols use
+    the algorithms of the release ``algorithms``.
 
     Raises:
         ConfigMismatchError: If the folder holds another experiment.
@@ -69,7 +73,12 @@ def run_case(
         _log.warning(
             "case %s restarts from scratch; its old files are in %s", folder.name, aside
         )
-    with limited_threads(1), _redirect_warnings_to_log(), defer_flushes(folder):
+    with (
+        limited_threads(1),
+        _redirect_warnings_to_log(),
+        defer_flushes(folder),
+        algorithms_of(algorithms),
+    ):
         if (folder / "config.json").is_file():
             check_case_folder(folder)
             run, outcomes, tables = resume_experiment(

@@ -16,6 +16,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import cause, from_json, to_json
 from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.errors import (
     InputFileError,
     RunLockedError,
@@ -24,8 +25,11 @@ from dfl_unlearn.errors import (
 
 FORMAT = 1
 PLAN = "sweep.json"
-PLAN_FORMAT = 2
-"""Format 2 adds ``earlier_defaults``; a plan of format 1 is read with it set."""
+PLAN_FORMAT = 3
+"""Format 2 adds ``earlier_defaults``; a plan of format 1 is read with it set.
+
+Format 3 adds ``algorithms``; earlier plans have those of version 0.3.0.
+"""
 CASES = "cases"
 CASE = "case.json"
 FAILURES = "failures.jsonl"
@@ -160,9 +164,9 @@ def read_sweep_plan(root: Path) -> Mapping[str, Any]:
     with reraise_as_corruption(place):
         plan = from_json(text.decode())
         _check_type(dict, plan=plan)
-        if plan["format"] not in (1, PLAN_FORMAT):
+        if plan["format"] not in (1, 2, PLAN_FORMAT):
             raise UnsupportedFormatError(
-                f"{place}: must have the format 1 or {PLAN_FORMAT}, got "
+                f"{place}: must have the format 1, 2 or {PLAN_FORMAT}, got "
                 f"{validate.safe_repr(plan['format'])}; read it with the version that "
                 "wrote it"
             )
@@ -196,6 +200,7 @@ def _check_plan(plan: Mapping[str, Any]) -> None:
     _check_type(dict, axes=plan["axes"], base=plan.get("base", {}))
     _check_type(list, seeds=plan["seeds"], cases=plan["cases"])
     _check_counts(**{f"seeds[{k}]": seed for k, seed in enumerate(plan["seeds"])})
+    validate.integer(algorithms=plan.get("algorithms", 1), at_least=1, at_most=RELEASE)
     names = set()
     for entry in plan["cases"]:
         _check_type(str, case=entry["case"])

@@ -1,5 +1,6 @@
 """Joining of sweeps: fill in missing axes and merge duplicate cases."""
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -8,6 +9,9 @@ from dfl_unlearn._core.files.atomic_write import from_json, to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.sweep_cases import Case, point_key
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3
+
+_log = logging.getLogger(__name__)
 
 _NO_RESULT = ("name", "execution", "report")
 """Configuration tables that do not affect results."""
@@ -26,6 +30,12 @@ def joined_cases(
         InvalidArgumentError: If a case has different results in two folders, or two
             different cases have the same point and seed.
     """
+    if len({plan.get("algorithms", VERSION_0_3) for plan, _ in sweeps}) > 1:
+        _log.warning(
+            "these sweeps were begun by versions whose solvers and routes differ (see "
+            "docs/upgrading.md); repeat the older one in a new folder to compute all "
+            "cases alike"
+        )
     found: dict[str, Case] = {}
     for number, (plan, cases) in enumerate(sweeps):
         setting = _base_config_key(plan, axes, number)
