@@ -28,7 +28,7 @@ class RecordPlan:
         every: Rounds between checkpoints; ``"auto"`` spaces at most eight evenly, fewer
             if they would exceed the memory budget.
         memory_budget: Maximum bytes of checkpoints in memory. The per-peer Hessians of
-            ``curvature`` may use the same amount again.
+            ``curvature`` are kept if they fit into this amount and into 64 MiB.
 
     Example:
         >>> from dfl_unlearn import RecordPlan, SimulationConfig

@@ -39,7 +39,7 @@ from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.pausable_stopwatch import read_work_clock
-from dfl_unlearn.errors import ResourceError, UnsupportedModelError
+from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE
 from dfl_unlearn.models.curvature.lbfgs import quasi_newton_minimize
 from dfl_unlearn.models.curvature.stored import newton_step
@@ -63,6 +63,10 @@ PREPARATION = "preparation"
 _NEAR = 1e-3  # target distance of the Hessian's point to the minimizer
 _MOST_STEPS = 1000
 _OWN, _KEY, _REDUCED = (f"{STATISTICS}{name}" for name in ("own", "key", "reduced"))
+# Versions up to 0.3.0 would skip the reweighting of an owner without local sums. They
+# do not find statistics under this key, and compute their own.
+_KEY_WITHOUT_OWN = f"{STATISTICS}key-without-own"
+_MOST_OWN_BYTES = 2**26  # of the local sums of all peers together
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -74,27 +78,32 @@ class Statistics:
         own: Each peer's unweighted ``gradient_and_hessian_sums``; stored only if a
             request can change the weights of one peer's samples relative to the
             others'.
+        omits_own: Whether ``own`` is needed but too large to keep, so that an owner
+            computes its sums at the request.
         holder: The only peer that has ``shared`` after a request; None if all peers do.
     """
 
     shared: Mapping[str, Tensor]
     own: Mapping[int, Tensor] = field(default_factory=dict)
+    omits_own: bool = False
     holder: int | None = None
 
     @classmethod
     def find_for_run(cls, run: TrainedRun) -> "Statistics | None":
         """Return a run's statistics, or None if none match its state and data."""
         for peer, kept in run.personal.items():
-            if _KEY in kept and kept[_KEY].equal(
+            key = _KEY if _KEY in kept else _KEY_WITHOUT_OWN
+            if key in kept and kept[key].equal(
                 _model_and_retain_set_digest(run.state, run.data, peer)
             ):
                 return cls(
                     shared={
                         name.removeprefix(STATISTICS): value
                         for name, value in kept.items()
-                        if name not in (_OWN, _KEY, _REDUCED)
+                        if name not in (_OWN, key, _REDUCED)
                     },
                     own={i: at[_OWN] for i, at in run.personal.items() if _OWN in at},
+                    omits_own=key == _KEY_WITHOUT_OWN,
                     holder=peer if kept[_REDUCED] else None,
                 )
         return None
@@ -105,10 +114,11 @@ class Statistics:
         """Convert to personal state; data common to all peers go to ``member``."""
         peer = member if self.holder is None else self.holder
         personal = {i: {_OWN: sums} for i, sums in self.own.items()}
+        key = _KEY_WITHOUT_OWN if self.omits_own else _KEY
         personal[peer] = {
             **personal.get(peer, {}),
             **{STATISTICS + name: value for name, value in self.shared.items()},
-            _KEY: _model_and_retain_set_digest(state, data, peer),
+            key: _model_and_retain_set_digest(state, data, peer),
             _REDUCED: torch.tensor([int(self.holder is not None)]),
         }
         return personal
@@ -181,18 +191,15 @@ def check_statistics_storable(
         check_samples_fit_exact_sums(data)
     if statistics_kind(model) == "factors":
         check_each_layer_called_once(model, data.store.inputs[:1], config.torch_dtype)
+
+
+def own_sums_are_too_large(run: TrainedRun) -> bool:
+    """Return whether the run needs a Hessian per peer, and cannot keep them all."""
+    model, config = run.model, run.config
     if statistics_kind(model) != "hessian" or config.peer_weighting != "uniform":
-        return
-    needed, budget = (
-        8 * data.n * newton_step.hessian_sums_length(model),
-        config.record.memory_budget,
-    )
-    if needed > budget:
-        raise ResourceError(
-            f"record.memory_budget: must be at least {needed} for a Hessian at each "
-            f"of {data.n:,} peers, got {budget}; raise it, or train with "
-            "peer_weighting='size', which needs only one Hessian"
-        )
+        return False
+    needed = 8 * run.data.n * newton_step.hessian_sums_length(model)
+    return needed > min(_MOST_OWN_BYTES, config.record.memory_budget)
 
 
 def with_curvature_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
@@ -212,12 +219,13 @@ def with_curvature_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
 
 
 def compute_curvature_statistics(
-    run: TrainedRun, sums: RidgeSums | None = None
+    run: TrainedRun, sums: RidgeSums | None = None, *, keep_own: bool = False
 ) -> tuple[Statistics, dict[str, Any]]:
     """Compute the statistics of a run's current state, independent of any request.
 
-    ``sums`` are those of ``ridge-head``, if training has computed them. Returns the
-    statistics and their cost, keyed by the field names of ``Cost``.
+    ``sums`` are those of ``ridge-head``, if training has computed them. ``keep_own``
+    keeps every peer's Hessian whatever its size. Returns the statistics and their cost,
+    keyed by the field names of ``Cost``.
     """
     guard = None if run.ledger.ahead else run.guard  # a replay sends nothing
     began, transport = read_work_clock(), Transport(run.topology, guard=guard)
@@ -228,8 +236,10 @@ def compute_curvature_statistics(
         else:
             transport.all_reduce("mean model", 8 * run.model.size, root)
             statistics = (
-                _hessian_statistics if kind == "hessian" else _kronecker_statistics
-            )(run, transport)
+                _hessian_statistics(run, transport, keep_own)
+                if kind == "hessian"
+                else _kronecker_statistics(run, transport)
+            )
     log, each = transport.log, transport.log.sample_gradients_per_peer(run.topology.n)
     pace = run.config.clock.pace(run.topology.n, run.rng)
     return statistics, {
@@ -261,7 +271,9 @@ def _ridge_statistics(
     return Statistics(shared={"gram": sums.gram, "cross": sums.cross})
 
 
-def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
+def _hessian_statistics(
+    run: TrainedRun, transport: Transport, keep_own: bool
+) -> Statistics:
     """Move the mean model near the minimizer and sum gradients and Hessians there."""
     model, data = run.model, run.data
     objective = network_objective(model, data, run.config.peer_weighting)
@@ -280,6 +292,7 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
     total = torch.zeros(newton_step.hessian_sums_length(model), dtype=torch.float64)
     maxima, own = torch.zeros(2, dtype=torch.float64), {}
     apart = run.config.peer_weighting == "uniform"  # otherwise all weights are equal
+    omits_own = own_sums_are_too_large(run) and not keep_own
     for peer in np.flatnonzero(data.retained).tolist() if apart else [None]:
         mine = data.keep if peer is None else data.keep & (data.owner == peer)
         sums, largest = newton_step.gradient_and_hessian_sums(
@@ -287,7 +300,7 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
         )
         total += float(objective.weights[mine][0]) * sums
         maxima = torch.maximum(maxima, largest)
-        if peer is not None:
+        if peer is not None and not omits_own:
             own[peer] = sums
     summed(
         "hessian",
@@ -298,7 +311,7 @@ def _hessian_statistics(run: TrainedRun, transport: Transport) -> Statistics:
         [newton_step.rounding_error_bound(model, len(data.store))]
     )
     shared = {"point": theta, "sums": total, "maxima": maxima, "rounding": rounding}
-    return Statistics(shared=shared, own=own)
+    return Statistics(shared=shared, own=own, omits_own=omits_own)
 
 
 def _kronecker_statistics(run: TrainedRun, transport: Transport) -> Statistics:

@@ -36,7 +36,6 @@ from dfl_unlearn.engine.training.curvature_statistics import (
 )
 from dfl_unlearn.errors import (
     ResidualExceedsCapError,
-    ResourceError,
     UnsupportedModelError,
     UnsupportedRequestError,
 )
@@ -48,6 +47,7 @@ from dfl_unlearn.unlearning.certificates.retain_objective import (
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     observers_without_prior_view,
 )
+from dfl_unlearn.unlearning.protocols.one_shot import retain_loss_check
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
@@ -110,6 +110,11 @@ def retrained(run, request):
     return unlearn(run, request, "retrain").state.params
 
 
+def check_messages(model):
+    """The broadcast and the all-reduce that check a heuristic step."""
+    return 3 * (N - 1) if model == "mlp" else 0
+
+
 def bound_of(outcome):
     return float(outcome.evidence.notes[0].rsplit(" ", 1)[1])
 
@@ -129,10 +134,17 @@ def no_noise(monkeypatch):
     )
 
 
+@pytest.fixture
+def step_passes(monkeypatch):
+    """Accept every heuristic step, so that the reduced factors are kept."""
+    for limit in ("_HARMLESS", "_HARMLESS_IF_MEMORIZED"):
+        monkeypatch.setattr(retain_loss_check, limit, np.inf)
+
+
 # What the request reads and sends.
 
 
-@every_model
+@pytest.mark.parametrize("model", ["ridge-head", "logistic"])
 @pytest.mark.parametrize("kind", ["samples", "peer"])
 def test_the_request_reads_no_retained_sample_and_sends_n_minus_1_messages(model, kind):
     run, request = trained(model), REQUESTS[kind]
@@ -170,9 +182,9 @@ def test_missing_statistics_are_computed_as_training_would_have(model):
 def test_preparation_is_no_part_of_the_requests_time(monkeypatch):
     real = curvature_statistics._hessian_statistics
 
-    def slow(run, transport):
+    def slow(*arguments):
         pausable_stopwatch.add_cached_work_seconds(1e6)
-        return real(run, transport)
+        return real(*arguments)
 
     monkeypatch.setattr(curvature_statistics, "_hessian_statistics", slow)
     outcome = unlearn(trained("logistic").replaced(personal={}), SAMPLES, LOOSE)
@@ -184,16 +196,18 @@ def test_other_owners_parts_are_sent_and_counted(model):
     outcome = unlearn(trained(model), REQUESTS["class"], LOOSE)
     inbound = [m for m in outcome.messages if "forgotten" in m.kind]
     assert {m.source for m in inbound} == set(range(1, N))
-    assert outcome.cost.messages == 2 * (N - 1)
+    assert outcome.cost.messages == 2 * (N - 1) + check_messages(model)
     assert "other owners" in str(outcome.certificate)
 
 
 @every_model
+@pytest.mark.usefixtures("step_passes")
 def test_another_requester_fetches_the_reduced_statistics(model):
     first = unlearn(trained(model), SAMPLES, LOOSE)
     again = unlearn(first.as_run(), ForgetRequest.samples(peer=1, indices=[9]), LOOSE)
     other = unlearn(first.as_run(), ForgetRequest.samples(peer=3, indices=[9]), LOOSE)
-    assert (again.cost.messages, other.cost.messages) == (N - 1, N - 1 + 2)
+    assert again.cost.messages == N - 1 + check_messages(model)
+    assert other.cost.messages == again.cost.messages + 2
     assert again.preparation is other.preparation is None
     assert Statistics.find_for_run(other.as_run()).holder == 3
 
@@ -427,6 +441,7 @@ def test_a_commit_keeps_the_reduced_statistics_and_no_others(model, tmp_path):
 
 
 @every_model
+@pytest.mark.usefixtures("step_passes")
 def test_a_lost_state_is_replayed_with_its_statistics(model, tmp_path):
     run = simulate("ring", *settings(model), folder=tmp_path / "run")
     for request in (SAMPLES, REQUESTS["peer"]):
@@ -447,6 +462,7 @@ def test_another_protocol_drops_the_statistics(other, tmp_path):
 
 
 @pytest.mark.parametrize("record", [STORED, RecordPlan()], ids=["stored", "not stored"])
+@pytest.mark.usefixtures("step_passes")
 def test_further_training_voids_the_statistics(record, tmp_path):
     run = simulate("ring", *settings("mlp", record=record), folder=tmp_path / "run")
     commit_outcome(unlearn(run, SAMPLES, NAME, folder=run.folder))
@@ -536,9 +552,3 @@ def test_what_cannot_be_stored_is_refused_before_training():
     ):
         with pytest.raises(UnsupportedModelError, match=f"{got}.*newton-fisher"):
             simulate("ring", peers(), model, SimulationConfig(record=STORED))
-    small = replace(STORED, memory_budget=1000)
-    with pytest.raises(ResourceError, match=r"at least 10080 .* got 1000.*'size'"):
-        simulate("ring", *settings("logistic", record=small))
-    assert not Statistics.find_for_run(
-        trained("logistic", record=small, peer_weighting="size")
-    ).own

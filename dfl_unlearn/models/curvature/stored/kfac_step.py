@@ -141,6 +141,21 @@ def kronecker_factor_sums(
     )
 
 
+@dataclass(frozen=True, kw_only=True, eq=False)
+class KfacStep:
+    """A step away from a forget set.
+
+    Attributes:
+        move: Shape ``(P,)``, float64.
+        work: Cost of computing it, in per-sample gradients.
+        memorized: Whether its length was chosen to misclassify memorized samples.
+    """
+
+    move: Tensor
+    work: int
+    memorized: bool
+
+
 def kfac_step_and_cost(
     forget: Objective,
     theta: Tensor,
@@ -148,8 +163,8 @@ def kfac_step_and_cost(
     *,
     retained_weight: float,
     step_sizes: float,
-) -> tuple[Tensor, int]:
-    """Return the step, shape ``(P,)`` float64, and its cost.
+) -> KfacStep:
+    """Return the step and its cost.
 
     The damping is lowered until the step leaves the trust region. A step *flips* a
     forget sample if it misclassifies it and ``theta`` does not. Consider the samples
@@ -176,7 +191,9 @@ def kfac_step_and_cost(
     passes = 0 if model.loss_name == "squared-error" else len(moves) + 1
     products = inverse.products + len(moves) * inverse.solve_products
     work = forget.rows * (1 + passes / 3) + products / retained.gradient_products
-    return moves[_select_step(forget, theta, moves)], math.ceil(work)
+    index = _step_for_memorized(forget, theta, moves)
+    move = moves[min(_USUAL, len(moves) - 1) if index is None else index]
+    return KfacStep(move=move, work=math.ceil(work), memorized=index is not None)
 
 
 class _KroneckerSolver:
@@ -208,11 +225,12 @@ class _KroneckerSolver:
         return move
 
 
-def _select_step(forget: Objective, theta: Tensor, moves: list[Tensor]) -> int:
-    """Return the index of the step to take; see ``kfac_step_and_cost``."""
-    usual = min(_USUAL, len(moves) - 1)
+def _step_for_memorized(
+    forget: Objective, theta: Tensor, moves: list[Tensor]
+) -> int | None:
+    """Return the index of the step that removes memorized samples; None if none are."""
     if forget.model.loss_name == "squared-error":
-        return usual
+        return None
     labels = forget.labels[torch.from_numpy(forget.weights > 0)]
 
     @torch.no_grad()
@@ -226,11 +244,11 @@ def _select_step(forget: Objective, theta: Tensor, moves: list[Tensor]) -> int:
     counts = flips.sum(dim=1)
     flipped = flips[counts.argmax()]
     if not flipped.any():
-        return usual
+        return None
     losses = -after.log_softmax(2)[:, torch.arange(len(labels)), labels]
     levels = losses[:, flipped].median(dim=1).values / math.log(after.shape[2])
     if not levels.max() >= _MEMORIZED:
-        return usual
+        return None
     first = int((levels >= levels.max().clamp_max(_FORGOTTEN)).nonzero()[0])
     last = min(first + _FURTHER, len(moves) - 1)
     gains = counts.diff() > _GAIN * len(labels)

@@ -4,11 +4,14 @@ Noise, ledger and certificate are those of ``newton-fisher``; only the
 correction differs.
 """
 
+import math
 from abc import abstractmethod
 from dataclasses import replace
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
+from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
@@ -19,6 +22,7 @@ from dfl_unlearn.engine.training.curvature_statistics import (
     label_sampling_uniforms,
     why_factors_replace_hessian,
 )
+from dfl_unlearn.errors import NumericalError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.curvature.stored import newton_step
 from dfl_unlearn.models.curvature.stored.kfac_step import (
@@ -26,6 +30,7 @@ from dfl_unlearn.models.curvature.stored.kfac_step import (
     kfac_step_and_cost,
     kronecker_factor_sums,
 )
+from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     forget_counts_by_owner,
 )
@@ -42,9 +47,17 @@ from dfl_unlearn.unlearning.protocols.newton.variant_base_class import (
     Correction,
     NewtonVariant,
 )
+from dfl_unlearn.unlearning.protocols.one_shot.retain_loss_check import check_step
 from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
     gather_forget_set_at_requester,
     statistics_exposure,
+)
+
+_SAME_WEIGHT = 2.0**-50  # relative difference that the bound on rounding covers
+_OVERSHOT = "The single step overshot, as measured by the loss on the retain set"
+_CONTINUED = (
+    "one-shot-newton continued with the solver of newton-fisher on all retained data; "
+    "its cost includes that."
 )
 
 
@@ -54,12 +67,12 @@ class StoredStatisticsVariant(NewtonVariant):
     Attributes:
         statistics: The stored statistics; ``subtract_forget_set`` reduces them.
         contents: Their description in the certificate.
-        has_solver: Whether ``continue_with_solver`` can improve on the step.
+        keeps_statistics: Whether they can serve a later request.
     """
 
     method = "one-shot-newton"
     contents = ""
-    has_solver = False
+    keeps_statistics = True
 
     def __init__(self, protocol: NewtonFields, statistics: Statistics) -> None:
         """Store the release hyperparameters and the statistics."""
@@ -69,6 +82,12 @@ class StoredStatisticsVariant(NewtonVariant):
     @abstractmethod
     def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
         """Reduce the statistics at the requester; ``correct`` then takes the step."""
+
+    @abstractmethod
+    def check_and_repair(
+        self, peers: ProtocolContext, objective: Objective, step: Correction
+    ) -> Correction:
+        """Return the step of ``correct`` if it passes its check, else a better one."""
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return an infinite bound, with the reason."""
@@ -99,7 +118,6 @@ class StoredHessianVariant(StoredStatisticsVariant):
     """
 
     contents = "sums of gradients and Hessians"
-    has_solver = True
 
     def correct(self, peers: ProtocolContext, objective: Objective) -> Correction:
         """Return point - H^-1 g, for the sums g and H over the retain set."""
@@ -116,12 +134,30 @@ class StoredHessianVariant(StoredStatisticsVariant):
             residuals=(step.gradient_norm,),
         )
 
+    def check_and_repair(
+        self, peers: ProtocolContext, objective: Objective, step: Correction
+    ) -> Correction:
+        """Continue with the solver if the step's bound exceeds the cap."""
+        protocol = self.protocol
+        # The solver's messages have no noise, so a view scope rules it out.
+        if step.distance <= protocol.residual_cap or protocol.views:
+            return step
+        peers.broadcast(peers.request.requester, step.rows[0])
+        solved = continue_with_solver(protocol, peers, objective, step)
+        return replace(
+            solved,
+            distance=solved.residuals[-1] / peers.run.model.l2,
+            note="The error bound of the single step exceeded "
+            f"residual_cap={protocol.residual_cap:.3g}, so {_CONTINUED} The model "
+            "ridge-head never needs this.",
+        )
+
     def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
         """Subtract the forget set and apply the new weights.
 
         The weights of all samples change by a common factor. Under uniform peer weights
         an owner's retained samples change by a different one, which its local sums
-        correct.
+        correct. If these are not stored, the owner computes them.
         """
         run, request = peers.run, peers.request
         model, data = run.model, run.data
@@ -134,28 +170,39 @@ class StoredHessianVariant(StoredStatisticsVariant):
         sample = (others if len(others) else retained)[0]
         factor = growth = float(new[sample] / old[sample])
         total = factor * shared["sums"]
+        summed_samples = np.zeros(data.n)
+
+        def sums_at(owner: int, selected: NDArray[np.bool_]) -> Tensor:
+            summed_samples[owner] += selected.sum()
+            return newton_step.gradient_and_hessian_sums(
+                model, data.store, selected, shared["point"]
+            )[0]
+
         for owner in request.peers:
             mine = data.owner == owner
-            part, _ = newton_step.gradient_and_hessian_sums(
-                model, data.store, forgotten & mine, shared["point"]
-            )
-            weight = factor * float(old[mine].max())
+            part = sums_at(owner, forgotten & mine)
+            weight, after = factor * float(old[mine].max()), float(new[mine].max())
             total -= weight * part
-            if owner in own and (after := float(new[mine].max())):
-                own[owner] = own[owner] - part
-                total += (after - weight) * own[owner]
-                growth += abs(after - weight) * float(data.sizes[owner])
+            is_reweighted = not math.isclose(after, weight, rel_tol=_SAME_WEIGHT)
+            if after and owner in own:
+                remaining = own[owner] = own[owner] - part
+            elif after and is_reweighted and self.statistics.omits_own:
+                remaining = sums_at(owner, peers.retain.keep & mine)
             else:
                 own.pop(owner, None)
+                continue
+            total += (after - weight) * remaining
+            growth += abs(after - weight) * float(data.sizes[owner])
         # The accumulated error is scaled, and the subtracted terms add as much again.
         error = newton_step.rounding_error_bound(model, len(data.store))
         rounding = shared["rounding"] * growth + 2 * growth * error
-        self.statistics = Statistics(
-            shared={**shared, "sums": total, "rounding": rounding}, own=own
+        self.statistics = replace(
+            self.statistics,
+            shared={**shared, "sums": total, "rounding": rounding},
+            own=own,
         )
         counts = forget_counts_by_owner(run, request)
-        each = newton_step.hessian_cost_per_sample(model)
-        peers.compute({i: m * each for i, m in counts.items()})
+        peers.compute(summed_samples * newton_step.hessian_cost_per_sample(model))
         gather_forget_set_at_requester(peers, counts, sums_bytes=total.nbytes)
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
@@ -193,7 +240,7 @@ class StoredHessianVariant(StoredStatisticsVariant):
 
 
 class StoredFactorsVariant(StoredStatisticsVariant):
-    """One Kronecker-factored Fisher step in a trust region; always heuristic."""
+    """One Kronecker-factored Fisher step, checked on the retain set; heuristic."""
 
     contents = "Kronecker factors of the Fisher information"
 
@@ -220,15 +267,16 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         """Step from the common model, away from the forget set."""
         run = peers.run
         start = run.state.mean()  # the stored point, or an earlier request's model
-        move, work = kfac_step_and_cost(
+        step = kfac_step_and_cost(
             self._forget,
             start.to(run.config.torch_dtype),
             self._factors,
             retained_weight=float(self.statistics.shared["weights"].sum()),
             step_sizes=_summed_learning_rates(run),
         )
-        peers.compute({peers.request.requester: self._factors.work + work})
-        correction = Correction.common_step(run.topology.n, start, move)
+        peers.compute({peers.request.requester: self._factors.work + step.work})
+        self._memorized = step.memorized
+        correction = Correction.common_step(run.topology.n, start, step.move)
         if why := why_factors_replace_hessian(run.model):
             note = (
                 f"one-shot-newton took the heuristic Kronecker-factored step: {why}. "
@@ -237,6 +285,54 @@ class StoredFactorsVariant(StoredStatisticsVariant):
             )
             return replace(correction, note=note)
         return correction
+
+    def check_and_repair(
+        self, peers: ProtocolContext, objective: Objective, step: Correction
+    ) -> Correction:
+        """Shorten a step that overshoots; continue with the solver if it does by far.
+
+        No distance is claimed even after a convex solve: the status of the certificate
+        must not depend on the forget set.
+        """
+        if uses_algorithms_of_0_3():
+            return step
+        start, move = step.models[0], step.move
+        assert move is not None
+        check = check_step(
+            peers, objective, start=start, move=move, memorized=self._memorized
+        )
+        if check.scale == 1:
+            return step
+        repaired = Correction.common_step(len(step.rows), start, check.scale * move)
+        action = f"one-shot-newton shortened it to {check.scale:g} of its length."
+        if check.needs_solver:
+            # Runs of version 0.1.0 would select that version's unchecked Newton steps.
+            run, peers.run = peers.run, replace(peers.run, keyed=True)
+            try:
+                repaired = continue_with_solver(
+                    self.protocol, peers, objective, repaired
+                )
+                action = f"{_CONTINUED} {repaired.note}"
+                # The factors do not describe the refitted model: a later step with
+                # them can leave a backdoor in place.
+                self.keeps_statistics = False
+            except NumericalError:
+                action += (
+                    " The solver failed, so it may forget too little; use retrain."
+                )
+            peers.run = run
+        return replace(repaired, note=f"{step.note} {_OVERSHOT}, so {action}".strip())
+
+    def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+        """Add the messages of the check and of the solver."""
+        check = (
+            "every peer receives the step without noise, to check it on retained "
+            "samples; their all-reduced losses, and the solver's sums if the step "
+            "overshoots, are not noised either. After the solver, no statistics are "
+            "kept"
+        )
+        stored = super().exposure(run, request)
+        return stored if uses_algorithms_of_0_3() else (*stored, check)
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Return an empty string: no distance is bounded."""
@@ -261,9 +357,10 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         layers = kfac_layers(run.model)
         parts = (s for layer in layers for s in (layer.weight, layer.bias) if s)
         if others := run.model.size - sum(segment.size for segment in parts):
+            unless = "" if uses_algorithms_of_0_3() else ", unless the solver continues"
             return (
                 f"{others:,} parameters outside linear and convolutional layers are "
-                "not corrected",
+                f"not corrected{unless}",
             )
         return ()
 
@@ -274,21 +371,17 @@ def continue_with_solver(
     objective: Objective,
     step: Correction,
 ) -> Correction:
-    """Minimize on all retained data, from a step whose bound exceeds the cap."""
-    run, start = peers.run, step.models[0]
-    peers.broadcast(peers.request.requester, step.rows[0])
-    target = protocol.residual_cap * run.model.l2
+    """Minimize on all retained data, from a step that every peer has received."""
+    model, start = peers.run.model, step.models[0]
+    target = protocol.residual_cap * model.l2 if model.convex and model.l2 else None
     path = correct_mean_model(protocol, peers, objective, step.rows[0], target=target)
     return replace(
         step,
         rows=path.theta.expand_as(step.rows),
         move=path.theta - start,
-        distance=path.residuals[-1] / run.model.l2,
         residuals=(*step.residuals, *path.residuals),
-        note="The error bound of the single step exceeded "
-        f"residual_cap={protocol.residual_cap:.3g}, so one-shot-newton continued with "
-        "the solver of newton-fisher on all retained data; its cost includes that. The "
-        "model ridge-head never needs this.",
+        # The solver's own note advises settings that this protocol does not have.
+        note="It did not recover the fit; compare with retrain." if path.note else "",
     )
 
 

@@ -8,13 +8,13 @@ With the defaults, for a strongly convex model (``correct_at_requester``):
 3. Step to :math:`\hat\theta - H^{-1} g`, and bound the distance from there to the
    minimizer (``correct``).
 4. If the bound exceeds ``residual_cap``, minimize on all retained data
-   (``continue_with_solver``).
+   (``check_and_repair``).
 5. Add Gaussian noise that is calibrated to ``residual_cap`` (``state_guarantee``).
 6. Broadcast the result, which all peers adopt.
 
 For a neural network, or if H is too large to store, Kronecker factors replace H, and
-nothing is proven. For ``ridge-head`` the step is exact and needs no noise
-(``subtract_and_solve``).
+nothing is proven; step 4 then checks the loss on the retain set (``check_step``). For
+``ridge-head`` the step is exact and needs no noise (``subtract_and_solve``).
 
 It follows the idea of Wu et al., *Certified Unlearning in Decentralized Federated
 Learning* (arXiv 2601.06436): the requester corrects the model and broadcasts the
@@ -23,12 +23,13 @@ result. The stored statistics, the bound and the exact variant are ours; see
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.personal_state import Personal
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -37,6 +38,7 @@ from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
@@ -55,7 +57,6 @@ from dfl_unlearn.unlearning.protocols.one_shot.noisy_variants import (
     StoredFactorsVariant,
     StoredHessianVariant,
     StoredStatisticsVariant,
-    continue_with_solver,
 )
 from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
     assign_statistics_holder,
@@ -73,8 +74,8 @@ _CAP_AT_UNIT_L2 = 6e-4
 class OneShotNewton(SupportAttributes):
     """One correction at the requester, from stored curvature, then one broadcast.
 
-    The requester reads the forget set and statistics stored at the end of training; no
-    peer reads a retained sample. The result depends on the model:
+    The requester computes its step from the forget set and statistics stored at the end
+    of training. The result depends on the model:
 
     - ``ridge-head``: ``exact``, bitwise equal to retraining. No noise is added, and the
       settings below have no effect.
@@ -82,7 +83,9 @@ class OneShotNewton(SupportAttributes):
       If the step's error bound exceeds the cap, the solver of ``newton-fisher``
       continues on all retained data, and a note says so.
     - Neural networks, and softmax regression with more than 4,096 parameters: one
-      Kronecker-factored Fisher step and noise, ``heuristic``.
+      Kronecker-factored Fisher step and noise, ``heuristic``. The peers check the step
+      on up to 2,048 retained samples. If it overshoots, it is shortened or the solver
+      continues, and a note says which.
 
     A run without statistics gets them computed first. Either way their cost is
     ``outcome.preparation``, not part of ``outcome.cost``. See ``docs/one-shot.md``.
@@ -206,21 +209,21 @@ class OneShotNewton(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the outcome; its personal state is the reduced statistics."""
-        statistics = stored.Statistics.find_for_run(run)
-        cost = run.info.get(stored.PREPARATION)
         with untimed():
-            if statistics is None or not stored.match_features(statistics, run):
-                statistics, cost = stored.compute_curvature_statistics(run)
-            elif statistics.holder is not None:
-                cost = None  # an earlier request has reported it
+            statistics, cost = _prepare_statistics(run)
         peers = ProtocolContext(self, run, request, rng)
+        reduced: stored.Statistics | None
         if stored.statistics_kind(run.model) == "ridge":
             reduced = subtract_and_solve(peers, statistics)
             fields: dict[str, Any] = {"certificate": ridge_certificate(run, request)}
         else:
             variant = self._variant(run.model, statistics)
             reduced, fields = correct_at_requester(peers, variant)
-        own = reduced.to_personal_state(peers.state, peers.retain, request.requester)
+        own: Personal = {}
+        if reduced is not None:
+            own = reduced.to_personal_state(
+                peers.state, peers.retain, request.requester
+            )
         return peers.outcome(personal=own, preparation=cost, **fields)
 
     def _variant(
@@ -243,23 +246,42 @@ class OneShotNewton(SupportAttributes):
         )
 
 
+def _prepare_statistics(
+    run: TrainedRun,
+) -> tuple[stored.Statistics, dict[str, Any] | None]:
+    """Return the stored or newly computed statistics, and their unreported cost."""
+    statistics, keep_own = stored.Statistics.find_for_run(run), uses_algorithms_of_0_3()
+    if (
+        statistics is None
+        or (keep_own and statistics.omits_own)
+        or not stored.match_features(statistics, run)
+    ):
+        return stored.compute_curvature_statistics(run, keep_own=keep_own)
+    if stored.own_sums_are_too_large(run) and not keep_own:
+        # An earlier version may have stored them. A replay of training does not, and
+        # must round in the same way.
+        statistics = replace(statistics, own={}, omits_own=True)
+    is_reported = statistics.holder is not None  # by an earlier request
+    return statistics, None if is_reported else run.info.get(stored.PREPARATION)
+
+
 def correct_at_requester(
     peers: ProtocolContext, variant: StoredStatisticsVariant
-) -> tuple[stored.Statistics, dict[str, Any]]:
-    """Execute one-shot Newton; return the reduced statistics and the diagnostics."""
+) -> tuple[stored.Statistics | None, dict[str, Any]]:
+    """Execute one-shot Newton; return the statistics to keep, and the diagnostics."""
     protocol = variant.protocol
     objective = network_objective(peers.run, peers.retain)
-    # 1, 2. g and H become sums over the retain set, of which no sample is read.
+    # 1, 2. g and H become sums over the retain set.
     send_statistics_to_requester(peers, variant.statistics)
     variant.subtract_forget_set(peers, objective)
     with checks.redact_solver_errors(protocol, peers.run):
         # 3. theta = point - H^-1 g, with a bound on its distance to the minimizer.
         correction = variant.correct(peers, objective)
-        # 4. The solver's messages have no noise, so a view scope rules it out.
-        too_far = not correction.distance <= protocol.residual_cap
-        if too_far and variant.has_solver and not protocol.views:
-            correction = continue_with_solver(protocol, peers, objective, correction)
-    reduced = assign_statistics_holder(peers, variant.statistics)
+        # 4. All peers continue if the step fails its check.
+        correction = variant.check_and_repair(peers, objective, correction)
+    reduced = None
+    if variant.keeps_statistics:
+        reduced = assign_statistics_holder(peers, variant.statistics)
     # 5. theta + N(0, sigma^2 I), where sigma hides any shift up to residual_cap.
     statement = state_guarantee(variant, peers, correction)
     certificate, gaussian = statement.certificate, statement.plan.release
