@@ -11,6 +11,8 @@ from functools import lru_cache
 from unittest import mock
 
 import numpy as np
+import torch
+from torch import nn
 
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise.clip_and_add_noise import (
@@ -28,6 +30,7 @@ from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models import linearized
+from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import mlp, models
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
@@ -63,8 +66,19 @@ SETTINGS = {
 """How networks are trained; every claim can be made under one of these."""
 
 
+STEPS = {
+    "class weights": (nn.Tanh(), nn.CrossEntropyLoss(torch.tensor([0.2, 1.0, 3.0]))),
+    "summed loss": (nn.Tanh(), nn.CrossEntropyLoss(reduction="sum")),
+    "batch normalization": (nn.BatchNorm1d(WIDTH), "cross-entropy"),
+    "dropout": (nn.Dropout(0.3), "cross-entropy"),
+}
+"""A hidden layer and a loss, with which no bound covers the steps of training."""
+
+
 @lru_cache(maxsize=256)
-def trained(setting, size=1.0, label=0, twin=False, hidden=False, network="ring"):
+def trained(
+    setting, size=1.0, label=0, twin=False, hidden=False, network="ring", steps=None
+):
     """A network whose peer 1 holds these two rows, which ``REQUEST`` lets go.
 
     Args:
@@ -74,6 +88,7 @@ def trained(setting, size=1.0, label=0, twin=False, hidden=False, network="ring"
         twin: Whether they are copies of a row that stays.
         hidden: Whether the model is a linearized network with a hidden layer.
         network: Its topology; on ``single``, as in the setting ``alone``, peer 0 does.
+        steps: One of ``STEPS``, for a neural network.
     """
     draws = np.random.default_rng(0)
     n = 4 if owner_in(setting, network) else 1
@@ -95,6 +110,12 @@ def trained(setting, size=1.0, label=0, twin=False, hidden=False, network="ring"
     )
     if hidden:
         model = linearized(mlp((WIDTH,), CLASSES, hidden=(3,)), l2=0.1, bound=1.2)
+    if steps:
+        layer, loss = STEPS[steps]
+        module = nn.Sequential(
+            nn.Linear(WIDTH, WIDTH), layer, nn.Linear(WIDTH, CLASSES)
+        )
+        model = FlatModel.from_module(module, loss, start="fresh", saw="no_data")
     config = SimulationConfig(
         dtype="float64", evaluate_every=0, **{"record": RECORD} | SETTINGS[setting]
     )

@@ -507,6 +507,17 @@ class FlatModel:
         return dropout_assumption() if self.random else None
 
     @property
+    def loss_condition(self) -> Assumption | None:
+        """The assumption on arrays that a loss function captures, e.g. class weights.
+
+        It is None if ``condition`` already concerns the model's constants.
+        """
+        if self._loss is None or self.condition is not None:
+            return None
+        captured = self._loss.captured
+        return existing_weights_assumption(nn.Identity(), self.saw, loss=captured)
+
+    @property
     def lasting_condition(self) -> Assumption | None:
         """The part of ``condition`` that does not concern the initial parameters.
 

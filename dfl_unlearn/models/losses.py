@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from inspect import signature
+from inspect import getclosurevars, isfunction, signature
 from typing import Any, Literal, cast, get_args
 
 import torch
@@ -140,6 +140,19 @@ class CustomLoss:
         if isinstance(loss, partial):
             return {"args": loss.args, **loss.keywords}
         return loss
+
+    @property
+    def captured(self) -> dict[str, object]:
+        """A function's outer variables and defaults, or an object's attributes."""
+        loss = self._loss.func if isinstance(self._loss, partial) else self._loss
+        if not isfunction(loss):
+            return dict(getattr(getattr(loss, "__self__", loss), "__dict__", {}))
+        defaults = {name: p.default for name, p in signature(loss).parameters.items()}
+        try:
+            outer = getclosurevars(loss)
+        except ValueError:  # a variable of the enclosing function is unbound
+            return defaults
+        return {**outer.globals, **outer.nonlocals, **defaults}
 
     @property
     def of_numbers(self) -> bool:

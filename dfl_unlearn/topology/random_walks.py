@@ -20,6 +20,7 @@ chain algebra: Levin, Peres and Wilmer (2009), Markov chains and mixing times.
 """
 
 from bisect import bisect_right
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Literal, get_args
 
@@ -237,6 +238,59 @@ def shortest_path(topology: Topology, source: int, target: int) -> list[int]:
     while path[-1] != target:
         path.append(int(following[path[-1]]))
     return path
+
+
+def neighbour_sets(topology: Topology) -> list[set[int]]:
+    """Return every peer's neighbours, for ``search_path``."""
+    return [set(topology.graph.neighbors(peer)) for peer in range(topology.n)]
+
+
+def search_path(
+    neighbours: list[set[int]], source: int, target: int, *, avoid: Iterable[int] = ()
+) -> list[int] | None:
+    """Return ``shortest_path`` without the relays in ``avoid``; None if there is none.
+
+    The breadth-first search stops at the source, so short paths are cheap in any graph.
+    """
+    if source == target:
+        return [source]
+    levels, seen = [{target}], {target, *avoid}
+    while levels[-1].isdisjoint(neighbours[source]):
+        reached = set[int]().union(*map(neighbours.__getitem__, levels[-1])) - seen
+        if not reached:
+            return None
+        levels.append(reached)
+        seen |= reached
+    path = [source]
+    for level in reversed(levels):
+        path.append(min(level & neighbours[path[-1]]))
+    return path
+
+
+def draw_lap(
+    topology: Topology, source: int, generator: np.random.Generator, circuits: int = 1
+) -> list[int]:
+    """Return all members in a random depth-first order from the source, which is last.
+
+    With k ``circuits`` the order is traversed k times, taking every k-th peer. Shortest
+    paths through the result have at most 2k(N - 1) edges in total, since going around
+    the search tree crosses each of its edges twice.
+    """
+    rank, members = generator.permutation(topology.n).tolist(), topology.members
+    complete = len(topology.edges) == len(members) * (len(members) - 1) // 2
+    unseen, stack, order = set(members.tolist()), [source], []
+    while unseen:
+        if (peer := stack.pop()) not in unseen:
+            continue
+        unseen.remove(peer)
+        order.append(peer)
+        neighbours = unseen.intersection(topology.graph.neighbors(peer))
+        stack += sorted(neighbours, key=rank.__getitem__)
+        if complete:  # the ranks alone decide, which saves N^2 operations
+            order += reversed(stack)
+            break
+    others = order[1:]
+    return [*(peer for k in range(circuits) for peer in others[k::circuits]), source]
 
 
 def segment_law(restart: float, length: int) -> NDArray[np.float64]:

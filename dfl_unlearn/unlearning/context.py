@@ -82,6 +82,7 @@ class ProtocolContext:
     Attributes:
         members: The peers that take part.
         transport: Logs the messages for which there is no method here.
+        notes: Remarks for the user, with which the outcome's notes begin.
 
     Example:
         >>> from dfl_unlearn import FineTune, ForgetRequest, PeerData
@@ -116,6 +117,7 @@ class ProtocolContext:
         self.request, self.rng = request, rng or run.rng
         self.members: list[int] = run.topology.members.tolist()
         self.transport, self._cost = run.transport(), Cost()
+        self.notes: list[str] = []
         self._faulty = run.config.faults.unreliable
         self._certificate: Certificate | None = None
         self._replaced = self._has_broadcast = self._is_local = False
@@ -435,6 +437,7 @@ class ProtocolContext:
                 "which have no noise; pass the noised ones to adopt() or recover()"
             )
         ledger, transport = self._run.ledger, self.transport
+        fields["notes"] = (*self.notes, *fields.get("notes", ()))
         fields.setdefault("certificate", self._certificate)
         fields.setdefault("progress", progress_under_faults(transport))
         if self._certificate is not None:

@@ -11,9 +11,10 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from worlds import BOUND, CLASSES, SETTINGS, carried_out
+from worlds import BOUND, CLASSES, SETTINGS, STEPS, carried_out
 
 from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
@@ -136,6 +137,28 @@ def test_a_linearized_network_has_every_claim_of_a_linear_model(name):
 def test_claims_hold_with_a_server_and_for_one_model(name, setting, network):
     one, other = ({"size": size, "network": network} for size in (0.01, BOUND))
     assert same_but_for_noise(ENTRIES[name], setting, one, other | {"label": 1})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("steps", STEPS)
+def test_rr_du_is_certified_however_training_took_its_steps(steps, monkeypatch):
+    one = {"steps": steps, "size": 0.01}
+    other = {"steps": steps, "size": BOUND, "label": 1}
+    clipping = RrDu(hops=20, public_radius=0.01)
+    assert same_but_for_noise(clipping, "usual", one, other)
+
+    # Given the same release, nothing else differs, running statistics included.
+    release, released = ProtocolContext.release, []
+
+    def first_release(*arguments, **options):
+        released.append(release(*arguments, **options))
+        return released[0].clone()
+
+    monkeypatch.setattr(ProtocolContext, "release", first_release)
+    first, second = (carried_out(RrDu(), "usual", **rows)[1] for rows in (one, other))
+    assert first.certificate.status == "certified"
+    assert not torch.equal(*released)
+    assert torch.equal(first.state.params, second.state.params)
 
 
 def test_a_number_of_the_rows_in_a_note_is_found(monkeypatch):

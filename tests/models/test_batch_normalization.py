@@ -173,7 +173,7 @@ def test_a_protocol_covers_the_statistics_or_claims_nothing(name, request_):
         assert one.state.params.equal(other.state.params)
         assert not statistics(one).equal(statistics(one.run))
     elif status in CLAIMED:
-        assert name == "noisy-fine-tune"
+        assert name in ("noisy-fine-tune", "rr-du")
 
 
 def test_noisy_fine_tuning_restarts_the_statistics():
@@ -185,7 +185,7 @@ def test_noisy_fine_tuning_restarts_the_statistics():
 
 def test_a_bound_on_the_steps_is_lowered():
     run = simulate("ring", data(), model(), CONFIG)
-    outcome = unlearn(run, REQUEST, RrDu(hops=20))
+    outcome = unlearn(run, REQUEST, RrDu(hops=20, alignment="lightweight", clip_norm=1))
     assert outcome.certificate.status == "heuristic"
     assert "batch normalization" in str(outcome.certificate)
     assert outcome.module(0)[1].num_batches_tracked > 10

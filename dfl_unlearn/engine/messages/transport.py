@@ -351,7 +351,10 @@ class Transport:
     def _check_send_allowed(self, kind: str, *, sums: bool = False) -> None:
         """Raise if the guard does not yet allow a message."""
         guard = self._guard
-        if guard is None or (sums and guard.sums) or guard.released():
+        if guard is None or (sums and guard.sums):
+            return
+        if guard.released():
+            self._guard = None  # a release stays in the ledger
             return
         raise SensitivityUnprovenError(
             f"send: must wait for the noised release of request {guard.request_id} "

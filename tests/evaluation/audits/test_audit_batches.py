@@ -69,6 +69,21 @@ def test_batched_walks_are_the_single_walks(forgotten, fields):
     torch.testing.assert_close(batched, single, rtol=1e-10, atol=1e-11)
 
 
+@pytest.mark.long
+def test_replicas_with_laps_and_with_random_walks_share_a_block():
+    run = simulate("star", blobs([5, 7] * 11), "logistic", SimulationConfig(rounds=3))
+    setting = AuditSetting.of(run, run.resolved(SOME))
+    tree_by_laps = {}
+    for tree in (RngTree(f"replica/{k}") for k in range(40)):
+        view = setting.view(run.state.params, tree)
+        tree_by_laps[RrDu().route(view, setting.request).laps] = tree
+    trees = [tree_by_laps[True], tree_by_laps[False]]
+    worlds = build_audit_experiment(setting, RrDu())
+    params = worlds.trained(trees)
+    alone = torch.stack(list(map(worlds.unlearned, params, trees)))
+    torch.testing.assert_close(worlds.unlearned_together(params, trees), alone)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Subclass(RrDu):
     pass

@@ -11,6 +11,7 @@ from networks import blobs
 from torch import nn
 
 from dfl_unlearn import (
+    FlatModel,
     ForgetRequest,
     PeerData,
     RrDu,
@@ -23,6 +24,7 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, algorithms_of
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import DistanceOverGradients
 from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
@@ -171,3 +173,37 @@ def test_the_length_of_a_walk_does_not_tell_how_many_rows_go():
     requests = (ForgetRequest.samples(0, range(m)) for m in (1, 400))
     one, many = (WalkSchedule.of(RrDu(), run, r.resolve(run.data)) for r in requests)
     assert one.hops == many.hops > 500
+
+
+WEIGHTS = torch.tensor([0.2, 1.0, 3.0])
+WEIGHTED = nn.CrossEntropyLoss(WEIGHTS)
+
+
+def status_with(loss, saw, **fields):
+    model = FlatModel.from_module(nn.Linear(6, 3), loss, start="fresh", saw=saw)
+    run = simulate("ring", blobs([12, 7, 5, 20]), model, SimulationConfig(rounds=2))
+    request = ForgetRequest.samples(1, [0, 2])
+    return unlearn(run, request, RrDu(hops=9, **fields)).certificate.status
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        WEIGHTED,
+        lambda outputs, labels: nn.functional.cross_entropy(outputs, labels, WEIGHTS),
+        lambda outputs, labels, criterion=WEIGHTED: criterion(outputs, labels),
+    ],
+)
+def test_class_weights_are_certified_only_if_they_saw_no_data(loss):
+    assert status_with(loss, "no_data") == "certified"
+    assert status_with(loss, None) == "certified_conditional"
+    assert status_with(loss, "these_data") == "heuristic"
+
+
+def test_a_summed_loss_needs_the_ball_and_steps_on_the_retain_set():
+    loss = nn.CrossEntropyLoss(reduction="sum")
+    assert status_with(loss, None) == "certified"
+    assert status_with(loss, None, alignment="lightweight", clip_norm=1) == "heuristic"
+    assert status_with(loss, None, residual_cap=9.0) == "heuristic"
+    with algorithms_of(VERSION_0_3):
+        assert status_with(loss, None) == "heuristic"

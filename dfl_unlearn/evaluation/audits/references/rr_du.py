@@ -131,9 +131,12 @@ class TokenWalkExperiment(ReplicatedExperiment):
             return None
         for peers, token in walks:
             release_start(peers, token)
-        path = _TokenPathRecorder(self._hops)
-        Token.travel_together([token for _, token in walks], path)
-        return path.points().transpose(0, 1)
+        paths: dict[Token, Tensor] = {}
+        for laps in (False, True):  # each replica's own keys decide between the two
+            if alike := [token for _, token in walks if token.route.laps == laps]:
+                Token.travel_together(alike, path := _TokenPathRecorder(self._hops))
+                paths.update(zip(alike, path.points().unbind(1), strict=True))
+        return torch.stack([paths[token] for _, token in walks])
 
     def _reference_walk(
         self, rows: Tensor, noise_std: float, tree: RngTree

@@ -48,6 +48,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
     observers_without_prior_view,
@@ -146,7 +147,7 @@ class Claim:
             scope=_VIEW if protocol.certify == "retrain" else "transcript",
             assumptions=(
                 *assumptions,
-                *run.conditions(request),
+                *_run_conditions(variant, run, request),
                 *_route_assumptions(route),
             ),
             start=start,
@@ -375,6 +376,23 @@ class Claim:
         return tuple(notes)
 
 
+def _run_conditions(
+    variant: RrDuVariant, run: TrainedRun, request: ForgetRequest
+) -> tuple[Assumption, ...]:
+    """Return the run's conditions; that on its steps only if the proof needs it.
+
+    The ball bounds the whole vector, running statistics included, however it was
+    trained. Later batches of retained samples are post-processing under any loss,
+    provided that its constants do not depend on the forget set.
+    """
+    reads_forget_set = variant.protocol.alignment == "lightweight"
+    if variant.ball is None or reads_forget_set or uses_algorithms_of_0_3():
+        return run.conditions(request)
+    conditions = run.conditions(request, steps=False)
+    captured = run.model.loss_condition
+    return conditions if captured is None else (*conditions, captured)
+
+
 def _violated(name: str, value: float | str, why: str) -> Assumption:
     """Return an assumption that the hyperparameters violate."""
     return Assumption(name=name, value=value, source="set", state="violated", note=why)
@@ -401,13 +419,21 @@ def _later_steps_assumption(
 
 
 def _route_assumptions(route: Route) -> list[Assumption]:
-    """Return the assumption on the token's route in a network with faults."""
+    """Return the assumption on the token's route, for laps or under faults."""
+    hops = f"{len(route.holders)} hops{' in laps' if route.laps else ''}"
     if route.faulty is None:
-        return []
+        laps = Assumption(
+            name="way of the token",
+            value=hops,
+            source="proven",
+            note="the choice of laps and their order depend on public values only, so "
+            "the reference takes the same route",
+        )
+        return [laps] if route.laps else []
     return [
         Assumption(
             name="way of the token",
-            value=f"{len(route.holders)} hops, {route.faulty.generations} generations",
+            value=f"{hops}, {route.faulty.generations} generations",
             source="proven",
             note="availability, message delivery and the route are sampled "
             "independently of the data; a repeated step is an extra step, and a "

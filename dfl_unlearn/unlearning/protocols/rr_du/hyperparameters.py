@@ -29,6 +29,8 @@ class RrDuFields(UnlearningProtocol):
         epsilon: Privacy loss of everything after the request.
         delta: Failure probability of the guarantee.
         hops: Hops of the token; None is max(500, 60 N), and more after long training.
+            If the default walk cannot cover the network, at least three laps over all
+            peers replace it; setting ``hops`` keeps the random walk.
         public_radius: Radius of the public ball onto which the initial model is
             projected, centred at the origin unless ``relearning`` moves it; None
             disables it.

@@ -3,7 +3,8 @@ r"""Randomized-restart decentralized unlearning (RR-DU): a token on a random wal
 With the defaults, for a requester u (``walk_token``):
 
 1. Sample the route: each hop restarts at u with probability :math:`\pi_r = 1/N`, and
-   otherwise moves to a neighbour (``plan_route``).
+   otherwise moves to a neighbour. If that walk cannot cover the network, take laps over
+   all peers instead (``plan_route``).
 2. Clip the change that training made to the norm R, ``public_radius``
    (``project_model``). Any two models are then at most 2R apart.
 3. Release the result with Gaussian noise :math:`s_0` for that sensitivity.
@@ -37,7 +38,7 @@ round instead of u's local model, because its distance to the retain-set minimiz
 be bounded without communication. The mini-batches of a visit are disjoint. With several
 owners the token restarts only at the requester; the others are ordinary holders, whose
 retained data the exact and corrected steps use. Iterates are not projected onto a ball
-:math:`\Theta`.
+:math:`\Theta`. The laps are ours.
 """
 
 from dataclasses import dataclass
@@ -64,7 +65,10 @@ from dfl_unlearn.unlearning.protocols.rr_du import walk_planning
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token, Watch
-from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
+from dfl_unlearn.unlearning.protocols.rr_du.variants import (
+    choose_variant,
+    uses_public_ball,
+)
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
@@ -79,7 +83,8 @@ class RrDu(RrDuFields, SupportAttributes):
     initial model is projected onto a public ball. For strongly convex models (linear or
     linearized, l2 > 0) with a recorded training residual, a ``residual_cap`` may need
     less noise. At epsilon 1 the initial model is mostly noise, and the walk relearns
-    from the retain set.
+    from the retain set. Where the default walk cannot cover the network, the token
+    takes laps over all peers instead.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, RrDu, simulate, unlearn
@@ -103,6 +108,7 @@ class RrDu(RrDuFields, SupportAttributes):
             claim="certified",
             serves_faults=True,
             serves_local_layers=False,
+            after_any_steps=uses_public_ball(self) and self.alignment != "lightweight",
             noised_only=noised and self.certify == "retrain",
         )
 
@@ -197,6 +203,7 @@ def walk_token(
             token.visit_requester(hop)  # the same step, unless alignment is changed
         else:
             token.descend(token.holder_gradient(holder, hop), hop)
+    peers.notes.extend(token.notes())
     # 6. All peers adopt the last model.
     last, nbytes = int(route.holders[route.last]), peers.run.state.params[0].nbytes
     how = token.protocol.dissemination
@@ -238,7 +245,6 @@ def _outcome(peers: ProtocolContext, token: Token) -> Outcome:
                 claim.initial_noise_std, len(token.theta)
             ),
         },
-        notes=token.notes(),
         progress=progress_under_faults(
             peers.transport,
             generations=faulty.generations if faulty else 0,

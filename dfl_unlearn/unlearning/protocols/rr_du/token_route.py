@@ -4,6 +4,7 @@ The route is sampled before any computation, from the run's keys only. It does n
 depend on the data, so the number of visits is known when the noise is calibrated.
 """
 
+import math
 from collections import deque
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache, partial
@@ -17,22 +18,28 @@ from scipy.sparse import csr_array
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import (
     Walk,
     draw_holders,
+    draw_lap,
+    neighbour_sets,
     restart_law,
-    shortest_path,
+    search_path,
     visit_weights,
     walk_matrix,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.walk_under_faults import (
+    FaultyLapSampler,
     FaultyWalk,
     FaultyWalkSampler,
 )
 
 NaturalVisit = Literal["exclude", "relay", "noisy"]
+
+_LEAST_CIRCUITS = 20  # of the network, in all laps together
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -48,6 +55,8 @@ class Route:
         law: Stationary distribution of the holders, shape ``(N,)``.
         faulty: Details for a network with faults, where a hop may resume from an
             earlier hop than its predecessor.
+        laps: Whether it takes laps over all peers instead of a random walk. The return
+            to the source at the end of a lap counts as a restart.
     """
 
     source: int
@@ -57,6 +66,7 @@ class Route:
     weights: NDArray[np.float64]
     law: NDArray[np.float64]
     faulty: FaultyWalk | None = None
+    laps: bool = False
 
     @property
     def last(self) -> int:
@@ -71,6 +81,13 @@ class Route:
     def visits(self) -> NDArray[np.int64]:
         """Hops at which the source acts, the start included, shape ``(K,)``."""
         return np.flatnonzero((self.holders == self.source) & self.acts)
+
+    def missed(self, run: TrainedRun) -> NDArray[np.int64]:
+        """Return the peers that never hold the token, and have not left by its end."""
+        peers, draws = run.topology.members, run.faults()
+        if self.faulty is not None and draws is not None:
+            peers = peers[~draws.at(self.faulty.end).left[peers]]
+        return np.setdiff1d(peers, self.holders)
 
     def cut(self, visits: int) -> "Route":
         """Return the route up to the hop before visit number ``visits + 1``.
@@ -93,7 +110,7 @@ class Route:
         """Send the token along the route, edge by edge; return the messages per hop.
 
         ``work`` holds the per-sample gradients of every hop; both have shape ``(T,)``.
-        The start and a token that stays take no message, a forwarded restart several.
+        The start and a token that stays take no message, a relayed hop several.
         """
         messages = np.zeros(len(self.holders), dtype=np.int64)
         if self.faulty is not None:
@@ -109,10 +126,11 @@ class Route:
             transport.log_planned_sends("token", payload_bytes, sends)
             transport.clock = max(transport.clock, self.faulty.end)
             return np.array([h.messages for h in self.faulty.hops], dtype=np.int64)
-        way = cache(partial(shortest_path, transport.topology))
+        way = cache(partial(search_path, neighbour_sets(transport.topology)))
         for t, (here, there) in enumerate(pairwise(self.holders.tolist()), start=1):
             if here != there:
-                path = way(here, there) if self.restarted[t] else [here, there]
+                path = way(here, there)
+                assert path is not None
                 for i, j in pairwise(path):
                     transport.send(i, j, "token", payload_bytes)
                 messages[t] = len(path) - 1
@@ -185,6 +203,41 @@ def sample_token_route(
         weights=weights,
         law=law,
         faulty=faulty,
+    )
+
+
+def sample_laps(
+    run: TrainedRun, source: int, *, hops: int, request_id: str, clock: int
+) -> Route:
+    """Sample laps in which every peer takes one step, independently of the data.
+
+    ``clock`` is as in ``sample_token_route``.
+    """
+    topology, faulty = run.topology, None
+    generator = run.rng.numpy("walk", who=source, request=request_id, draw=2)
+    # Neighbours may hold similar data, and a long stay in one region undoes what was
+    # learned in the others. Few laps are therefore split into interleaved circuits.
+    circuits = math.ceil(_LEAST_CIRCUITS * len(topology.members) / hops)
+    next_lap = partial(draw_lap, topology, source, generator, circuits)
+    if (draws := run.faults()) is None:
+        order = [source]
+        while len(order) < hops:
+            order += next_lap()
+    else:
+        faulty = FaultyLapSampler(
+            draws, topology, source, clock=clock, request_id=request_id
+        ).walk(hops, next_lap)
+        order = [hop.holder for hop in faulty.hops]
+    holders, members = np.array(order[:hops], dtype=np.int64), topology.members
+    return Route(
+        source=source,
+        holders=holders,
+        restarted=holders == source,
+        acts=np.ones(len(holders), dtype=np.bool_),
+        weights=np.ones(topology.n),
+        law=np.bincount(members, minlength=topology.n) / len(members),
+        faulty=faulty,
+        laps=True,
     )
 
 

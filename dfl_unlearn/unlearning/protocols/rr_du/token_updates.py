@@ -15,6 +15,7 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     project_ball_,
 )
+from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.batch_gradients import Rows
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
@@ -51,7 +52,8 @@ class Token:
         self.protocol, self.route, self.claim = protocol, route, claim
         self._peers, self._run, self._request, self._rng = peers, run, request, rng
         self._data, self.theta = peers.retain, run.state.mean()
-        self._pace = pace = WalkSchedule.of(protocol, run, request)
+        pace = WalkSchedule.of(protocol, run, request)
+        self._pace = pace.for_laps(run, request) if route.laps else pace
         self.rule = pace.rule(protocol, run)
         as_trained = pace.origin is not None and not run.model.convex
         self._local = peers.gradients(exact=not as_trained)
@@ -130,9 +132,9 @@ class Token:
     def travel_together(tokens: Sequence["Token"], watch: Watch) -> None:
         """Take the steps of many tokens at once; nothing is counted or sent.
 
-        The tokens have ``has_plain_steps``, and differ only in their models and random
-        streams. ``watch`` is as in ``travel``, with models of shape ``(R, P)``. The
-        first token is used up.
+        The tokens have ``has_plain_steps`` and the same kind of route, and differ only
+        in their models and random streams. ``watch`` is as in ``travel``, with models
+        of shape ``(R, P)``. The first token is used up.
         """
         batch, holders = tokens[0], np.stack([one.route.holders for one in tokens], 1)
         batch.theta = torch.stack([one.theta for one in tokens])
@@ -144,16 +146,30 @@ class Token:
             batch.descend(batch._weight_(gradients, peers), hop)
             watch(hop, batch.theta)
 
-    def notes(self) -> tuple[str, ...]:
-        """Return diagnostic notes on this walk."""
+    def notes(self) -> Iterator[str]:
+        """Yield diagnostic notes on this walk."""
+        route, members = self.route, len(self._run.topology.members)
+        if route.laps:
+            yield (
+                "the token took laps, with one step per peer and lap, since a random "
+                f"walk would not cover the {members:,} peers within its budget (set "
+                "hops for a random walk)"
+            )
+        missed = len(route.missed(self._run))
+        if missed and not uses_algorithms_of_0_3():
+            reachable = "" if route.faulty is None else " that the faults let it reach"
+            yield (
+                f"the token took no step at {missed:,} of {members:,} peers, so the "
+                "model may fit their data poorly; with the protocol's default settings "
+                f"it visits every peer{reachable}"
+            )
         last = self._edge[len(self._edge) // 2 :]
         if last and np.mean(last) > 0.5:
-            return (
+            yield (
                 "more than half of the last visits ended on the boundary of the "
                 "trust region, so only the projection keeps the token in place; "
-                "lower learning_rate or use alignment='exact'",
+                "lower learning_rate or use alignment='exact'"
             )
-        return ()
 
     def holder_gradient(self, holder: int, hop: int) -> Tensor:
         """Return the weighted gradient of another holder's objective."""

@@ -30,7 +30,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 _BALL_ROUNDING = 1e-9  # exceeds the rounding error of norms and quotients
 _MOSTLY_NOISE = 0.1
 _LEARNS_AGAIN = (
-    "The initial noise of rr-du erases the trained model, and the random walk then "
+    "The initial noise of rr-du erases the trained model, and the token then "
     "trains a new one. Choosing a smaller ε costs little accuracy, because the noise "
     "erases the model either way."
 )
@@ -84,14 +84,20 @@ class RrDuVariant(ABC):
         return {}
 
 
+def uses_public_ball(protocol: RrDuFields) -> bool:
+    """Return whether the ball alone is to bound the initial distance."""
+    capped = protocol.residual_cap is not None or protocol.release_noise_std == 0
+    derived = protocol.calibration == "derived" and protocol.certify == "retrain"
+    return derived and protocol.public_radius is not None and not capped
+
+
 def choose_variant(protocol: RrDuFields, run: TrainedRun) -> RrDuVariant:
     """Return the variant for the hyperparameters; runs of 0.1.0 use no ball."""
     if protocol.calibration == "lamri_view":
         return PublishedNoiseVariant(protocol)
     if protocol.certify == "transcript":
         return TranscriptOnlyVariant(protocol)
-    capped = protocol.residual_cap is not None or protocol.release_noise_std == 0
-    if protocol.public_radius is not None and not capped and run.keyed:
+    if uses_public_ball(protocol) and run.keyed:
         if protocol.relearning == "fitted":
             return NearInitialVariant(protocol, run)
         return PublicBallVariant(protocol, ball=protocol.public_radius)

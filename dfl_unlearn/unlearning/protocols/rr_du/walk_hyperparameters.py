@@ -4,6 +4,7 @@ All of them depend only on public values: the training configuration, the initia
 parameters and the number of samples each peer was trained on.
 """
 
+import math
 from dataclasses import dataclass, replace
 
 from torch import Tensor
@@ -26,6 +27,9 @@ from dfl_unlearn.unlearning.protocols.rr_du.variants import (
 _LEAST_HOPS, _HOPS_PER_PEER, _MOST_HOPS = 500, 60, 1_000_000
 _LEAST_COST, _MOST_COST = 1 / 10, 1 / 3  # fractions of retraining's gradients
 _ENOUGH_HOPS = 2500  # up to here, more steps are better than larger batches
+_AFFORDABLE_HOPS = 6000  # within the budget, however short training was
+_LEAST_LAPS, _LEAST_LAP_HOPS = 3, 1000
+_LEAST_CONVEX_LAP_COST = 1 / 20  # equal visits leave less variance to average out
 _LEAST_ROWS = 4
 _PASSES = 3  # over the retain set, as far as the cost allows
 _WARMUP = 0.05  # fraction of the hops
@@ -39,12 +43,14 @@ class WalkSchedule:
 
     A step uses at most ``rows`` samples (None: all). ``origin``, ``(P,)`` float64, is
     the initial parameters if steps are fitted to the model, and None if they follow the
-    hyperparameters.
+    hyperparameters. ``over_budget`` is whether the hops that a random walk needs for so
+    many peers cost more than training justifies.
     """
 
     hops: int
     rows: int | None
     origin: Tensor | None = None
+    over_budget: bool = False
 
     @classmethod
     def of(
@@ -63,23 +69,29 @@ class WalkSchedule:
         )
         if own_steps or not isinstance(variant, NearInitialVariant):
             return cls(hops=hops, rows=rows)
-        if protocol.hops is None and protocol.local_batches == RrDuFields.local_batches:
-            # The size of a peer's forget set is not public; removal of an entire peer
-            # is.
-            kept = replace(run.data, dropped=None, vacated=None)
-            if request.kind == "peer":
-                whole = ForgetRequest.whole_peer(request.requester)
-                kept = kept.without(whole.resolve(kept))
-            retraining = config.rounds * samples_per_round(kept, config)
-            if batch is not None and rows is not None:
-                passes = min(_PASSES * kept.retained.sum(), _MOST_COST * retraining)
-                aim = int(max(_LEAST_COST * retraining, passes))
-                hops = max(hops, min(aim // batch, _ENOUGH_HOPS), aim // rows)
-                hops = min(hops, _MOST_HOPS)
-                rows = min(rows, max(batch, aim // hops))
-            affordable = max(_LEAST_ROWS, int(_MOST_COST * retraining / hops))
-            rows = min(rows or affordable, affordable)
-        return cls(hops=hops, rows=rows, origin=variant.initial)
+        if protocol.hops or protocol.local_batches != RrDuFields.local_batches:
+            return cls(hops=hops, rows=rows, origin=variant.initial)
+        budget = _GradientBudget.of(run, request, _LEAST_COST)
+        hops = min(max(hops, budget.hops(_ENOUGH_HOPS)), _MOST_HOPS)
+        return cls(
+            hops=hops,
+            rows=budget.rows(hops),
+            origin=variant.initial,
+            over_budget=hops > max(_AFFORDABLE_HOPS, budget.hops(0)),
+        )
+
+    def for_laps(self, run: TrainedRun, request: ForgetRequest) -> "WalkSchedule":
+        """Return the schedule of whole laps that replace this fitted random walk."""
+        if run.model.convex:
+            budget = _GradientBudget.of(run, request, _LEAST_CONVEX_LAP_COST)
+            steps = budget.hops(0)
+        else:  # a neural network gains from more steps, even with small batches
+            budget = _GradientBudget.of(run, request, _LEAST_COST)
+            steps = budget.hops(_AFFORDABLE_HOPS if self.over_budget else _ENOUGH_HOPS)
+        steps = min(max(steps, _LEAST_LAP_HOPS), self.hops)
+        peers = len(run.topology.members)
+        hops = 1 + peers * max(_LEAST_LAPS, math.ceil(steps / peers))
+        return WalkSchedule(hops=hops, rows=budget.rows(hops), origin=self.origin)
 
     def rule(self, protocol: RrDuFields, run: TrainedRun) -> StepRule:
         """Return a fresh step rule."""
@@ -104,3 +116,46 @@ class WalkSchedule:
         holders' data.
         """
         return 1.0 if self.origin is None else min(done / _WARMUP, 1 - done)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _GradientBudget:
+    """Per-sample gradients of a fitted walk: its ``aim``, and the ``most`` allowed.
+
+    ``batch`` is training's batch size, or None for full batches.
+    """
+
+    aim: int
+    most: float
+    batch: int | None
+
+    @classmethod
+    def of(
+        cls, run: TrainedRun, request: ForgetRequest, least_cost: float
+    ) -> "_GradientBudget":
+        """Aim at the fraction ``least_cost`` of retraining, or at a few passes."""
+        # The size of a peer's forget set is not public; removal of an entire peer is.
+        kept = replace(run.data, dropped=None, vacated=None)
+        if request.kind == "peer":
+            whole = ForgetRequest.whole_peer(request.requester)
+            kept = kept.without(whole.resolve(kept))
+        retraining = run.config.rounds * samples_per_round(kept, run.config)
+        most = _MOST_COST * retraining
+        passes = min(_PASSES * kept.retained.sum(), most)
+        aim = int(max(least_cost * retraining, passes))
+        return cls(aim=aim, most=most, batch=run.config.local.batch_size)
+
+    def hops(self, enough: int) -> int:
+        """Return the hops that reach the aim; batches grow only beyond ``enough``."""
+        if self.batch is None:
+            return 0
+        batches = self.aim // self.batch
+        return max(min(batches, enough), batches // RrDuFields.local_batches)
+
+    def rows(self, hops: int) -> int:
+        """Return the number of samples per step."""
+        affordable = max(_LEAST_ROWS, int(self.most / hops))
+        if self.batch is None:
+            return affordable
+        largest = self.batch * RrDuFields.local_batches
+        return min(max(self.batch, self.aim // hops), largest, affordable)

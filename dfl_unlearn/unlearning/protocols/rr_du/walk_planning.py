@@ -7,6 +7,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import Walk, refuse_dead_ends
+from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.shared_assumptions import check_multiple_peers
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
@@ -14,6 +15,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import (
     NaturalVisit,
     Route,
+    sample_laps,
     sample_token_route,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
@@ -22,6 +24,18 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSche
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     next_round_with_requester,
     restrict_to_final_members,
+)
+
+_ROUTE_FIELDS = (
+    "hops",
+    "local_batches",
+    "restart_probability",
+    "walk",
+    "lazy",
+    "natural_visit",
+    "visit_correction",
+    "max_visit_weight",
+    "max_visits",
 )
 
 
@@ -55,7 +69,48 @@ def _effective_natural_visit(
 
 
 def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> Route:
-    """Return the token's route, which does not depend on the data."""
+    """Return the random walk, or by default laps if it cannot cover the network.
+
+    The choice reads the topology, the faults, the run's keys and the ``WalkSchedule``,
+    all of which are public.
+    """
+    schedule = WalkSchedule.of(protocol, run, request)
+    if uses_algorithms_of_0_3() or not _is_default_walk(protocol, schedule):
+        return _random_walk(protocol, run, request, schedule.hops)
+    if schedule.over_budget:
+        return _laps(run, request, schedule)
+    walk = _random_walk(protocol, run, request, schedule.hops)
+    # Peer v needs the importance weight 1 / (N pi_v). If that is clipped, its data
+    # count too little however long the walk is.
+    members = run.topology.members
+    if len(members) * walk.law[members].min() * protocol.max_visit_weight < 1:
+        return _laps(run, request, schedule)
+    if not (missed := len(walk.missed(run))):
+        return walk
+    laps = _laps(run, request, schedule)  # under faults they may reach no more peers
+    return laps if len(laps.missed(run)) < missed else walk
+
+
+def _is_default_walk(protocol: RrDuFields, schedule: WalkSchedule) -> bool:
+    """Return whether the steps are fitted, and nothing about the route was chosen."""
+    return schedule.origin is not None and all(
+        getattr(protocol, name) == getattr(RrDuFields, name) for name in _ROUTE_FIELDS
+    )
+
+
+def _laps(run: TrainedRun, request: ForgetRequest, schedule: WalkSchedule) -> Route:
+    return sample_laps(
+        run,
+        request.requester,
+        hops=schedule.for_laps(run, request).hops,
+        request_id=request.request_id,
+        clock=next_round_with_requester(run, request),
+    )
+
+
+def _random_walk(
+    protocol: RrDuFields, run: TrainedRun, request: ForgetRequest, hops: int
+) -> Route:
     n = len(run.topology.members)
     complete = len(run.topology.edges) == n * (n - 1) // 2
     auto: Walk = "uniform" if complete else "mh"
@@ -63,7 +118,7 @@ def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) ->
         run.topology,
         request.requester,
         restart=protocol.restart_probability or 1 / n,
-        hops=WalkSchedule.of(protocol, run, request).hops,
+        hops=hops,
         walk=auto if protocol.walk == "auto" else protocol.walk,
         lazy=protocol.lazy,
         natural_visit=_effective_natural_visit(

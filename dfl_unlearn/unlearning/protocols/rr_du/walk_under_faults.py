@@ -16,8 +16,11 @@ known when the noise is calibrated.
   is recognized by its request and generation, and dropped.
 * A restart follows a shortest path that avoids departed peers.
 * Once the requester has left, there are no more restarts.
+* A lap samples no other neighbour. It bypasses an edge that has failed for three
+  timeouts, and skips the peers to which no path remains. The next lap tries them again.
 """
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -27,7 +30,11 @@ from scipy.sparse import csr_array
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.messages.delivery_times import PlannedSend, arrival_round
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.random_walks import shortest_path
+from dfl_unlearn.topology.random_walks import neighbour_sets, search_path
+
+Edge = tuple[int, int]
+
+_LAP_TIMEOUTS = 3  # a lap waits longer, since giving up an edge may skip many peers
 
 
 @dataclass
@@ -95,28 +102,22 @@ class FaultyWalk:
         return 1 + max(h.generation for h in self.hops)
 
 
-class FaultyWalkSampler:
-    """Sample a walk under faults, round by round."""
+class _TokenDelivery:
+    """Pass a token on under faults, round by round; subclasses choose its holders."""
 
     def __init__(
         self,
         draws: FaultRealization,
         topology: Topology,
-        chain: csr_array,
         source: int,
         *,
         clock: int,
-        restart: float,
-        avoids: bool,
-        relays: bool,
         request_id: str,
-        generator: np.random.Generator,
     ) -> None:
         """Start at the source."""
-        self._draws, self._topology, self._chain = draws, topology, chain
-        self._source, self._restart = source, restart
-        self._avoids, self._relays = avoids, relays
-        self._request, self._generator = request_id, generator
+        self._draws, self._topology = draws, topology
+        self._neighbours = neighbour_sets(topology)
+        self._source, self._request = source, request_id
         self._timeout, self._patience = draws.plan.token_timeout, draws.plan.patience
         self._clock, self._generation, self._dropped = clock, 0, 0
         self._known = TokenGenerations()
@@ -125,37 +126,8 @@ class FaultyWalkSampler:
         self._at = 0
         self._abandoned: list[tuple[int, int, int]] = []  # peer, generation, from round
 
-    def walk(self, hops: int, most_visits: int | None) -> FaultyWalk:
-        """Return the walk; it ends early if stuck for ``patience`` rounds."""
-        visits = 1
-        while len(self._hops) < hops:
-            if not self._ensure_holder_available():
-                break
-            coin, place, *spare = self._generator.random(4)
-            restarts = bool(coin < self._restart) and not self._has_left(self._source)
-            target = self._source if restarts else self._next_peer(float(place))
-            counts = target == self._source and (restarts or not self._relays)
-            if counts and visits == most_visits:
-                break
-            begun = len(self._sends)
-            if not self._send_token(target, restarts):
-                if not self._ensure_holder_available():
-                    continue
-                detour = self._other_available_neighbour(target, float(spare[0]))
-                restarts = False
-                if detour is None or not self._send_token(detour, restarts):
-                    if not self._wait_one_round():
-                        break
-                    continue
-                target = detour
-                counts = target == self._source and not self._relays
-                if counts and visits == most_visits:
-                    break
-            self._hops.append(
-                self._hop(target, parent=self._at, restarted=restarts, begun=begun)
-            )
-            self._at = len(self._hops) - 1
-            visits += counts
+    def _finish(self) -> FaultyWalk:
+        """Return the hops so far, once a holder can broadcast."""
         self._ensure_holder_available()
         self._count_stale_tokens()
         return FaultyWalk(
@@ -236,64 +208,21 @@ class FaultyWalkSampler:
 
     # --- moves -----------------------------------------------------------------------
 
-    def _next_peer(self, place: float) -> int:
-        """Return the next peer according to the transition matrix."""
-        begin, end = self._chain.indptr[self._holder : self._holder + 2]
-        reached = np.cumsum(self._chain.data[begin:end])
-        step = int(np.searchsorted(reached, place * reached[-1], side="right"))
-        return int(self._chain.indices[begin + min(step, end - begin - 1)])
-
-    def _other_available_neighbour(self, failed: int, place: float) -> int | None:
-        """Return another available neighbour, sampled uniformly, or None."""
-        near = [
-            j
-            for j in sorted(self._topology.graph.neighbors(self._holder))
-            if j != failed
-            and self._is_up(j)
-            and not (self._avoids and j == self._source)
-        ]
-        return near[int(place * len(near))] if near else None
-
-    def _send_token(self, target: int, restarts: bool) -> bool:
-        """Send the token; True once it has arrived."""
-        here = self._holder
-        if target == here:
-            self._clock += 1
-            return True
-        path = self._shortest_path(target) if restarts else [here, target]
-        if path is None:
-            return False
-        out = False
-        for i, j in pairwise(path):
-            arrived = self._send_over_edge(i, j)
-            out |= arrived is not None
-            if arrived is None:
-                if out:  # a relay has it and may come back with it
-                    self._start_new_token_generation(i)
-                return False
-        return True
-
-    def _shortest_path(self, target: int) -> list[int] | None:
-        """Return a shortest path over peers that have not left; None without one."""
-        left = self._draws.at(self._clock).left
-        if not left.any():
-            return shortest_path(self._topology, self._holder, target)
-        following = {target: target}
-        front = [target]
-        while front and self._holder not in following:
-            reached: dict[int, int] = {}
-            for near in front:  # ascending: the lowest index wins
-                for i in sorted(self._topology.graph.neighbors(near)):
-                    if not left[i] and i not in following:
-                        reached.setdefault(i, near)
-            following |= reached
-            front = sorted(reached)
-        if self._holder not in following:
+    def _shortest_path(self, target: int, down: Iterable[int] = ()) -> list[int] | None:
+        """Return a shortest path, if any, that avoids departed and ``down`` peers."""
+        avoid = {*np.flatnonzero(self._draws.at(self._clock).left).tolist(), *down}
+        if target in avoid:
             return None
-        path = [self._holder]
-        while path[-1] != target:
-            path.append(following[path[-1]])
-        return path
+        return search_path(self._neighbours, self._holder, target, avoid=avoid)
+
+    def _relay(self, path: list[int], attempts: int = 1) -> Edge | None:
+        """Send the token along a path; return the edge at which it stuck, if any."""
+        for i, j in pairwise(path):
+            if all(self._send_over_edge(i, j) is None for _ in range(attempts)):
+                if i != path[0]:  # a relay has it and may come back with it
+                    self._start_new_token_generation(i)
+                return i, j
+        return None
 
     def _send_over_edge(self, source: int, target: int) -> int | None:
         """Send over one edge until it arrives or the timeout ends."""
@@ -332,3 +261,125 @@ class FaultyWalkSampler:
 
     def _has_left(self, peer: int) -> bool:
         return bool(self._draws.at(self._clock).left[peer])
+
+
+class FaultyWalkSampler(_TokenDelivery):
+    """Sample a random walk with restarts under faults."""
+
+    def __init__(
+        self,
+        draws: FaultRealization,
+        topology: Topology,
+        chain: csr_array,
+        source: int,
+        *,
+        clock: int,
+        restart: float,
+        avoids: bool,
+        relays: bool,
+        request_id: str,
+        generator: np.random.Generator,
+    ) -> None:
+        """Start at the source."""
+        super().__init__(draws, topology, source, clock=clock, request_id=request_id)
+        self._chain, self._restart, self._generator = chain, restart, generator
+        self._avoids, self._relays = avoids, relays
+
+    def walk(self, hops: int, most_visits: int | None) -> FaultyWalk:
+        """Return the walk; it ends early if stuck for ``patience`` rounds."""
+        visits = 1
+        while len(self._hops) < hops:
+            if not self._ensure_holder_available():
+                break
+            coin, place, *spare = self._generator.random(4)
+            restarts = bool(coin < self._restart) and not self._has_left(self._source)
+            target = self._source if restarts else self._next_peer(float(place))
+            counts = target == self._source and (restarts or not self._relays)
+            if counts and visits == most_visits:
+                break
+            begun = len(self._sends)
+            if not self._send_token(target, restarts):
+                if not self._ensure_holder_available():
+                    continue
+                detour = self._other_available_neighbour(target, float(spare[0]))
+                restarts = False
+                if detour is None or not self._send_token(detour, restarts):
+                    if not self._wait_one_round():
+                        break
+                    continue
+                target = detour
+                counts = target == self._source and not self._relays
+                if counts and visits == most_visits:
+                    break
+            self._hops.append(
+                self._hop(target, parent=self._at, restarted=restarts, begun=begun)
+            )
+            self._at = len(self._hops) - 1
+            visits += counts
+        return self._finish()
+
+    def _next_peer(self, place: float) -> int:
+        """Return the next peer according to the transition matrix."""
+        begin, end = self._chain.indptr[self._holder : self._holder + 2]
+        reached = np.cumsum(self._chain.data[begin:end])
+        step = int(np.searchsorted(reached, place * reached[-1], side="right"))
+        return int(self._chain.indices[begin + min(step, end - begin - 1)])
+
+    def _other_available_neighbour(self, failed: int, place: float) -> int | None:
+        """Return another available neighbour, sampled uniformly, or None."""
+        near = [
+            j
+            for j in sorted(self._topology.graph.neighbors(self._holder))
+            if j != failed
+            and self._is_up(j)
+            and not (self._avoids and j == self._source)
+        ]
+        return near[int(place * len(near))] if near else None
+
+    def _send_token(self, target: int, restarts: bool) -> bool:
+        """Send the token; True once it has arrived."""
+        here = self._holder
+        if target == here:
+            self._clock += 1
+            return True
+        path = self._shortest_path(target) if restarts else [here, target]
+        return path is not None and self._relay(path) is None
+
+
+class FaultyLapSampler(_TokenDelivery):
+    """Follow laps under faults."""
+
+    def walk(self, hops: int, next_lap: Callable[[], list[int]]) -> FaultyWalk:
+        """Return the route; it ends early if stuck for ``patience`` rounds."""
+        while True:
+            down: set[int] = set()
+            self._neighbours = neighbour_sets(self._topology)
+            for target in next_lap():
+                if len(self._hops) == hops or not self._visit(target, down):
+                    return self._finish()
+            if not self._wait_one_round():
+                return self._finish()
+
+    def _visit(self, target: int, down: set[int]) -> bool:
+        """Hop to a peer, or skip it if no path works; False if the token is lost.
+
+        An edge that fails is removed for this lap, and its absent ends join ``down``.
+        """
+        begun = len(self._sends)
+        while self._ensure_holder_available():
+            down -= set(filter(self._is_up, down))
+            path = self._shortest_path(target, down)
+            if path is None or target == self._holder:
+                return True
+            stuck = self._relay(path, _LAP_TIMEOUTS)
+            if stuck is None:
+                ends = target == self._source
+                self._hops.append(
+                    self._hop(target, parent=self._at, restarted=ends, begun=begun)
+                )
+                self._at = len(self._hops) - 1
+                return True
+            for peer in stuck:
+                self._neighbours[peer].difference_update(stuck)
+            down.update(peer for peer in stuck if not self._is_up(peer))
+        return False
