@@ -162,7 +162,8 @@ class SubsampledHessian:
     def input_moment_times(self, directions: Floats) -> Floats:
         """Multiply directions ``(k, D)`` by the mean of x x' under ``w_r tr S_r``."""
         shares = self._weights * (self._a - self._p**2).sum(0)
-        return (self._outputs(directions) * (shares / shares.sum())) @ self._x
+        weighted: Floats = self._outputs(directions) * (shares / shares.sum())
+        return weighted @ self._x
 
     def preconditioner(
         self, basis: Floats, variance: float

@@ -210,7 +210,7 @@ class _Steps:
         # S (x) z z' is symmetric in the outputs and in the inputs; S alone is sent too.
         floats = math.comb(outputs + 1, 2) * (math.comb(rank + 1, 2) + 1)
         self._spend("projected curvature", floats, products / (2 * size), 0, 4)
-        return ((3 * rank + outputs) * size + dense**2) / (2 * size)
+        return float((3 * rank + outputs) * size + dense**2) / (2 * size)
 
     def _flat(self, matrix: Floats) -> Tensor:
         vector = np.empty(matrix.size)
