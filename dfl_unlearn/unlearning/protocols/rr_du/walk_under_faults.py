@@ -367,7 +367,7 @@ class FaultyLapSampler(_TokenDelivery):
         """
         begun = len(self._sends)
         while self._ensure_holder_available():
-            down -= set(filter(self._is_up, down))
+            down -= {peer for peer in down if self._is_up(peer)}
             path = self._shortest_path(target, down)
             if path is None or target == self._holder:
                 return True
