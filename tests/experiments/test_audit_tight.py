@@ -8,8 +8,10 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from dfl_unlearn import audits, methods
+from dfl_unlearn import RrDu, audits, methods, unlearn
 from dfl_unlearn.evaluation.audits.epsilon_bounds import mu_lower_bound
+from dfl_unlearn.models.curvature import subsampled_newton
+from dfl_unlearn.unlearning.protocols.rr_du import walk_hyperparameters
 
 ROOT = Path(__file__).parents[2]
 EXPERIMENTS = ROOT / "experiments"
@@ -116,3 +118,49 @@ def test_a_certificate_that_states_half_its_mu_ends_with_code_3(
     with pytest.raises(SystemExit) as stop:
         tight.main(words)
     assert stop.value.code == 3
+
+
+def check_tight_audit(tight, monkeypatch, training, protocol):
+    """At confidence 99 %, the claim stands and 1.5 times less noise is refuted."""
+    case = tight.calibrated(training, protocol)
+    instance = tight.Instance(protocol="", derivation="", case=case)
+    monkeypatch.setattr(tight, "ROWS", (instance,))
+    row = tight.audited(tight.FULL, instance)
+    assert 0.9 < row["tightness"] <= 1
+    assert row["verdict"] == "consistent"
+    assert row["control_refuted"]
+
+
+@pytest.mark.slow
+@pytest.mark.statistical
+def test_laps_attain_their_bound_and_keep_it(tight, monkeypatch):
+    for name in ("_AFFORDABLE_HOPS", "_LEAST_LAP_HOPS"):
+        monkeypatch.setattr(walk_hyperparameters, name, 0)
+    outcome = unlearn(tight.opposite_minimizers(0), tight.REQUEST, RrDu())
+    assert "in laps" in str(outcome.certificate)
+    check_tight_audit(tight, monkeypatch, tight.opposite_minimizers, RrDu())
+
+
+@pytest.mark.slow
+@pytest.mark.statistical
+def test_subsampled_newton_steps_attain_their_bound_and_keep_it(tight, monkeypatch):
+    for name in ("LEAST_ROWS", "LEAST_INPUTS"):
+        monkeypatch.setattr(subsampled_newton, name, 0)
+
+    def training(seed):
+        """The curvature is at most 5 % above l2, so the gradient norm is tight."""
+        peers = [[(1.0, 0), (1.0, 1)], [(1.0, 1)] * 3]
+        options = tight.LOGISTIC | {"l2": 5.0}
+        return tight.trained(
+            seed, peers, "logistic", options, learning_rate=0.1, rounds=10
+        )
+
+    run = training(0)
+    # The cap is set just above the distance that the first step proves.
+    one_step = unlearn(run, tight.REQUEST, tight.NEWTON(residual_cap=1.0))
+    norms = one_step.trace["gradient_norm"]
+    protocol = tight.NEWTON(residual_cap=1.01 * norms[-1] / run.model.l2)
+    outcome = unlearn(run, tight.REQUEST, protocol)
+    assert len(outcome.trace["gradient_norm"]) == 2
+    assert "subsampled curvature product" in {m.kind for m in outcome.messages}
+    check_tight_audit(tight, monkeypatch, training, protocol)

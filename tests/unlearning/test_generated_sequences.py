@@ -5,18 +5,23 @@
 
 import random
 import warnings
+from dataclasses import replace
 
 import pytest
 from sequences.checks import Checker
 from sequences.custom_protocols import CUSTOM, register
 from sequences.enumeration import sequences
 from sequences.events import STEPS, requests
-from sequences.settings import SETTINGS
+from sequences.settings import REQUESTS, SETTINGS
 from sequences.worlds import Player
 
 from dfl_unlearn.engine import trained_run
+from dfl_unlearn.models.curvature import subsampled_newton
 from dfl_unlearn.unlearning import apply
 from dfl_unlearn.unlearning.contracts import methods, unlearners
+from dfl_unlearn.unlearning.protocols.rr_du import walk_hyperparameters
+
+SLOW = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -59,6 +64,51 @@ def test_a_seeded_part_of_the_sequences(setting, tmp_path):
         checker.check(sequence)
     assert checker.faults == []
     assert checker.counts["claims"] > 20
+
+
+def took_laps(outcome):
+    return any("took laps" in note for note in outcome.notes)
+
+
+def subsampled(outcome):
+    return any(m.kind == "subsampled curvature product" for m in outcome.messages)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("family", "setting", "ran"),
+    [
+        pytest.param("rr-du", "mini-batches", took_laps, marks=SLOW),
+        pytest.param("rr-du", "lost messages", took_laps, marks=SLOW),
+        ("rr-du", "batch normalization", took_laps),
+        pytest.param("rr-du", "class weights", took_laps, marks=SLOW),
+        pytest.param("fast-retrain", "neural network", took_laps, marks=SLOW),
+        pytest.param("fast-retrain", "mini-batches", subsampled, marks=SLOW),
+        ("newton-fisher", "mini-batches", subsampled),
+        pytest.param("newton-fisher", "lost messages", subsampled, marks=SLOW),
+    ],
+)
+def test_the_algorithms_for_large_runs_keep_guarantees_true(
+    family, setting, ran, tmp_path, monkeypatch
+):
+    for name in ("_AFFORDABLE_HOPS", "_LEAST_LAP_HOPS"):
+        monkeypatch.setattr(walk_hyperparameters, name, 0)
+    for name in ("LEAST_ROWS", "LEAST_INPUTS"):
+        monkeypatch.setattr(subsampled_newton, name, 0)
+    checker = Checker(Player(setting, tmp_path))
+    default = replace(
+        plain(family), options="default", protocol=unlearners.build(family)
+    )
+    others = [replace(default, kind=kind) for kind in REQUESTS]
+    others += map(plain, ("retrain", "fine-tune", "newton-fisher"))
+    longer = [(default, name, default) for name in STEPS]
+    for other in others:
+        longer += [(default, other), (other, default)]
+    ending = [each for each in longer if checker.check(each) and each[-1] == default]
+    assert checker.faults == []
+    assert checker.counts["claims"] > 40
+    assert len(ending) > 12
+    assert all(ran(checker.player.after(each).outcome) for each in ending)
 
 
 def test_every_registered_protocol_and_claiming_method_takes_part():
