@@ -189,7 +189,8 @@ def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     noiseless = replace(claim, start=replace(claim.start, noise_std=0.0))
     peers.run = untrained
     walk_token(peers, Token(walk, peers, route, noiseless))
-    method = "a random-walk token from the initial parameters"
+    token = "a token on laps" if route.laps else "a random-walk token"
+    method = f"{token} from the initial parameters"
     return method, run.conditions(request, steps=False)
 
 
