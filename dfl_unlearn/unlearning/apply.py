@@ -34,6 +34,7 @@ from dfl_unlearn.simulation.training_cache.retrained_references import (
     allowing_cached_references,
     retrain_cached,
 )
+from dfl_unlearn.unlearning.accuracy_loss import add_accuracy_loss_note
 from dfl_unlearn.unlearning.arguments import (
     as_protocol_instance,
     as_request_list,
@@ -260,9 +261,12 @@ class _UnlearningAttempt:
                 self.identity = identify_attempt(self.run, self.request, self.protocol)
             try:
                 self.check()
+                recorder = RecoveryRecorder(self.run, self.request)
                 with self.open_ledger(folder) as ledger:
-                    outcome = self.add_cost_and_peer_status(self.run_recorded(ledger))
-                return self.store(self.add_reference(self.screen(outcome)))
+                    outcome = self.run_recorded(ledger, recorder)
+                    outcome = self.add_cost_and_peer_status(outcome)
+                outcome = self.add_reference(self.screen(outcome))
+                return self.store(add_accuracy_loss_note(outcome, recorder))
             except ResidualExceedsCapError as error:
                 if error.evidence:  # the rejection depended on the forget set
                     rows = np.flatnonzero(self.request.mask(self.run.data))
@@ -326,16 +330,14 @@ class _UnlearningAttempt:
                 self.storage.discard_unless_budget_spent(charges + ledger.ahead)
             raise
 
-    def run_recorded(self, ledger: PrivacyLedger) -> Outcome:
+    def run_recorded(
+        self, ledger: PrivacyLedger, recorder: RecoveryRecorder
+    ) -> Outcome:
         """Run the protocol; add its recovery curve if the data have classes."""
-        run = self.run
-        recorder = RecoveryRecorder(run, self.request) if run.data.num_classes else None
         with observing_rounds(recorder):
             outcome = self.run_protocol(ledger)
-        if recorder is None:
-            return outcome
         used = personalized_params(outcome.state.params, outcome.personal)
-        with limited_threads(run.config.threads):
+        with limited_threads(self.run.config.threads):
             curve = recorder.curve(replace(outcome.state, params=used))
         return replace(outcome, recovery=curve)
 

@@ -24,18 +24,15 @@ from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.request_description import describe_records, describe_request
-from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.preprocessed_module import with_preprocessing
-from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
 from dfl_unlearn.engine.run_events import RunEvent, Source
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import (
     HELD_OUT,
     CarriedOut,
     TrainedRun,
-    describe_scored_test_samples,
 )
 from dfl_unlearn.errors import InsecureNoiseError, RefusedError, UnknownNameError
 from dfl_unlearn.models.standalone_module import standalone_module
@@ -57,6 +54,7 @@ from dfl_unlearn.unlearning.single_model.interface import (
     UnlearningMethod,
     methods,
 )
+from dfl_unlearn.unlearning.summary_scores import format_test_scores
 
 __all__ = [
     "Budget",
@@ -76,8 +74,6 @@ __all__ = [
 ]
 
 OutcomeStatus = Literal["complete", "incomplete", "held_for_review"]
-_QUICK = 2e9
-"""Limit on peers * test samples * parameters for evaluating a summary."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,7 +93,8 @@ class Outcome:
         reference: The retrained reference, if requested.
         trace: Name -> values per step, e.g. solver residuals.
         info: Diagnostic values; nothing is computed from them.
-        notes: Sentences for the report.
+        notes: Sentences for the report. One starts with ``lost accuracy`` if the test
+            score fell clearly, in the mean or at an owner.
         status: ``held_for_review`` if more accuracy was lost than the screening allows;
             committing then needs confirmation. ``incomplete`` if ``pending`` is not
             empty.
@@ -169,6 +166,13 @@ class Outcome:
     def topology(self) -> Topology:
         """The topology after the request, without a departing peer."""
         return self.run.network_after(self.request)
+
+    @cached_property
+    def _test_scores(self) -> str:
+        params = personalized_params(self.state.params, self.personal)
+        return format_test_scores(
+            self.run, params, topology=self.topology, reference=self.reference
+        )
 
     def export(self, path: str | Path, *, secure: bool = False) -> Path:
         """Write every peer's model as safetensors, named ``peer<i>/<parameter>``.
@@ -434,7 +438,7 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     Returns:
         ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
         ``records`` and ``held out``, which name ids, ``status``, the test metric
-        (evaluated if cheap), ``preparation`` and ``notes``.
+        (on a subset if need be), ``preparation`` and ``notes``.
     """
     run, request = outcome.run, outcome.request
     settings = format_settings(outcome.protocol)
@@ -457,7 +461,7 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
             facts["status"] += f": uncorrected peers are {', '.join(waiting[:5])}"
             more = len(waiting) - 5
             facts["status"] += f" and {more} more" if more > 0 else ""
-    if score := _format_test_metric(outcome):
+    if score := outcome._test_scores:
         facts[run.rising_score] = score
     for name, cost in (("cost", outcome.cost), ("preparation", outcome.preparation)):
         if cost is not None:
@@ -479,22 +483,3 @@ def _format_forget_size(outcome: Outcome) -> str:
     if request.is_nothing or request.about_graph or request.kind == "samples":
         return ""
     return f" ({request.size(outcome.run.data):,} samples)"
-
-
-def _format_test_metric(outcome: Outcome) -> str:
-    """Format the mean test metric after, before and for the retrained reference."""
-    run, members = outcome.run, outcome.topology.members
-    work = float(outcome.state.params.numel()) * len(run.data.test)
-    scores = []
-    if 0 < work <= _QUICK:
-        params = personalized_params(outcome.state.params, outcome.personal)
-        scores.append(f"{peer_scores(run.model, params, run.data)[members].mean():.4f}")
-        if how := describe_test_subset(len(run.data.test), run.data.n):
-            scores[0] += f" ({how})"
-    for name, other in (("before", run), ("retrained", outcome.reference)):
-        final = other.history.final if other and other.history else None
-        if other is not None and final is not None and other.history_is_current:
-            last = final.accuracy[-1, members].mean()
-            part = f" ({how})" if (how := describe_scored_test_samples(other)) else ""
-            scores += [f"{name} {last:.4f}{part}"] if np.isfinite(last) else []
-    return ", ".join(scores)

@@ -7,7 +7,7 @@ set, and the last point is the outcome's state. If it changes the models between
 stages of training, the point between them shows the changed models.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
@@ -17,18 +17,16 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.subsampled_test_set import subsample_test_set
 from dfl_unlearn.engine.scoring.curve_test_subset import SMALL_TEST_SET
-from dfl_unlearn.engine.scoring.inference import (
-    Predictor,
-    predicted_classes,
-    row_blocks,
-)
+from dfl_unlearn.engine.scoring.per_sample_scores import SampleScorer
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import samples_per_round
@@ -48,6 +46,7 @@ SHARED_ABOVE = 200_000
 DENSE_ROUNDS = 100
 """Every round up to this one is measured, then every second up to twice it, etc."""
 
+_WITHOUT_CLASSES = 1024  # test samples; errors have heavier tails than accuracies
 _SERIES = ("test_accuracy", "forget_accuracy", "attack_success")
 
 
@@ -132,27 +131,42 @@ class RecoveryProbe:
     """
 
     def __init__(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Choose the peers for a resolved request; the data must have classes."""
+        """Choose the peers for a resolved request."""
         members = torch.tensor(run.network_after(request).members)
-        self.peers = _evenly_spaced(members, MOST_PEERS)
+        self.peers = evenly_spaced(members, MOST_PEERS)
         self.forgotten = request.mask(run.data)
         self._model, self._data = run.model, run.data
         self._dtype = run.config.torch_dtype
         trained = samples_per_round(run.data, run.config) // run.data.n
         self._size = max(LEAST_SAMPLES, trained // 2)
+        self._subsets: dict[int, TensorBatch] = {}
+        self._scores = WeakIdKeyDictionary()  # of the test subsets, by models
+
+    @cached_property
+    def retained_tests(self) -> NDArray[np.bool_]:
+        """Mask of the test samples whose class is not unlearned entirely."""
+        vanished, test = self._data.vanished_classes(self.forgotten), self._data.test
+        if not len(vanished):
+            return np.ones(len(test), dtype=np.bool_)
+        return ~np.isin(test.labels.numpy(), vanished)
 
     @cached_property
     def test(self) -> TensorBatch:
         """Test samples, without those of classes that are unlearned entirely."""
-        data = self._data
-        labels, test = data.store.labels.numpy(), data.test
-        counted = np.ones(len(test), dtype=np.bool_)
-        if labels.ndim == 1:
-            counted = ~np.isin(
-                test.labels.numpy(), data.vanished_classes(self.forgotten)
+        if not (self._data.num_classes or self._model.reads_texts):
+            return self._test_subset(_WITHOUT_CLASSES)
+        rows = len(self._data.test)
+        return self._test_subset(rows if rows <= SMALL_TEST_SET else self._size)
+
+    def _test_subset(self, size: int) -> TensorBatch:
+        data, size = self._data, min(size, int(self.retained_tests.sum()))
+        if size not in self._subsets:
+            self._subsets[size] = (
+                _stratified(data.test, self.retained_tests, size)
+                if data.num_classes
+                else subsample_test_set(data.test, data.n, size)
             )
-        size = len(test) if len(test) <= SMALL_TEST_SET else self._size
-        return _stratified(test, counted, size)
+        return self._subsets[size]
 
     @cached_property
     def _forget(self) -> TensorBatch:
@@ -174,8 +188,8 @@ class RecoveryProbe:
         return TensorBatch(inputs, torch.full_like(some.labels, backdoor.target))
 
     @cached_property
-    def _joined(self) -> tuple[Tensor, Tensor, NDArray[np.int64]]:
-        """Inputs, labels and series of all samples, so that one pass serves all."""
+    def _joined(self) -> tuple[TensorBatch, NDArray[np.int64]]:
+        """All samples and their series, so that one pass serves all."""
         sets = enumerate((self.test, self._forget, self._triggered))
         batches = {k: batch for k, batch in sets if batch is not None and len(batch)}
         inputs = [batch.inputs for batch in batches.values()]
@@ -183,25 +197,14 @@ class RecoveryProbe:
             inputs = [as_float_inputs(x, self._dtype) for x in inputs]
         labels = torch.cat([batch.labels for batch in batches.values()])
         series = np.repeat(list(batches), [len(batch) for batch in batches.values()])
-        return torch.cat(inputs), labels, series
+        return TensorBatch(torch.cat(inputs), labels), series
 
     def measure(self, rows: Tensor) -> tuple[float, ...]:
         """Return one point of each series for the models of ``peers``."""
-        inputs, labels, series = self._joined
-        groups: Sequence[Tensor] = (rows,)
-        if rows.numel() > SHARED_ABOVE and len(labels) >= 4 * len(rows):
-            alike = all(row.equal(rows[0]) for row in rows[1:])
-            groups = (rows[:1] if alike else rows).split(1)
-        right = np.zeros(len(labels))  # by sample, as a mean over its models
-        for k, models in enumerate(groups):
-            predict = Predictor(self._model, models)
-            own = torch.arange(k, len(labels), len(groups))
-            for block in row_blocks(len(own), len(models), self._data.num_classes):
-                index = own[block]
-                logits = predict(inputs.index_select(0, index))
-                hits = (predicted_classes(logits) == labels[index]).numpy()
-                hits = hits.reshape(len(models), len(index), -1)
-                right[index.numpy()] = hits.mean(axis=(0, 2))
+        samples, series = self._joined
+        scores = self._divided_scores(rows, samples)
+        self._scores.setdefault(rows, {})[len(self.test)] = scores[:, series == 0]
+        right = scores.mean(axis=0)
         parts = (right[series == k] for k in range(len(_SERIES)))
         # Rounded, so that equal counts compare equal in any order of summation.
         return tuple(round(float(x.mean()), 13) if len(x) else np.nan for x in parts)
@@ -210,20 +213,72 @@ class RecoveryProbe:
         """Return the curve's test accuracy for all peers' models, ``(N, P)``."""
         return self.measure(params[self.peers])[0]
 
+    def test_scores(
+        self, rows: Tensor, size: int, *, each: bool = False
+    ) -> NDArray[np.float64]:
+        """Score models ``(n, P)`` on ``size`` test samples, once; higher is better.
+
+        Returns:
+            Shape ``(n, size)`` for ``each`` model, or ``(1, size)`` for their mean.
+        """
+        known: dict[int, NDArray[np.float64]] = self._scores.setdefault(rows, {})
+        if size not in known or (each and len(known[size]) < len(rows)):
+            score = self._sample_scores if each else self._divided_scores
+            known[size] = score(rows, self._test_subset(size))
+        return known[size] if each else known[size].mean(axis=0, keepdims=True)
+
+    def select(self, rows: Tensor, index: list[int]) -> Tensor:
+        """Return ``rows[index]``, which keep the test scores that they have so far."""
+        selected, known = rows[index], self._scores.get(rows, {})
+        self._scores[selected] = {
+            size: scores[index]
+            for size, scores in known.items()
+            if len(scores) == len(rows)
+        }
+        return selected
+
+    def _divided_scores(
+        self, rows: Tensor, samples: TensorBatch
+    ) -> NDArray[np.float64]:
+        """Return scores ``(n, B)``, or ``(1, B)`` if the models divide the samples."""
+        large = rows.numel() > SHARED_ABOVE and len(samples) >= 4 * len(rows)
+        if large and all(row.equal(rows[0]) for row in rows[1:]):
+            rows = rows[:1]
+        if not large or self._model.own_score is not None:  # it may need whole batches
+            return self._sample_scores(rows, samples)
+        scores = np.zeros(len(samples))
+        for k, row in enumerate(rows.split(1)):
+            own = slice(k, None, len(rows))
+            part = TensorBatch(samples.inputs[own].contiguous(), samples.labels[own])
+            scores[own] = self._sample_scores(row, part)[0]
+        return scores[None]
+
+    def _sample_scores(self, rows: Tensor, samples: TensorBatch) -> NDArray[np.float64]:
+        classes = self._data.num_classes
+        scorer = SampleScorer(self._model, samples, classes=classes, like=rows)
+        return scorer(rows).numpy()
+
 
 class RecoveryRecorder:
     """Collects the curve of one attempt; a ``RoundObserver``.
 
     The latest state is measured only when the next one arrives, because the outcome's
-    state takes its place.
+    state takes its place. Data without classes have no curve.
+
+    Attributes:
+        probe: The evaluated peers and samples.
+        first: Their models before the first recovery round; None without recovery.
+        final: Their models in the outcome, once ``curve`` was called.
     """
 
     def __init__(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Prepare for a resolved request; the data must have classes."""
-        self._run, self._probe = run, RecoveryProbe(run, request)
+        """Prepare for a resolved request."""
+        self._run, self.probe = run, RecoveryProbe(run, request)
         self._points: dict[int, tuple[float, ...]] = {}
         self._latest: PeerState | None = None
         self._done = 0
+        self.first: Tensor | None = None
+        self.final: Tensor | None = None
 
     def begin(self, model: FlatModel, data: PeerData, state: PeerState) -> bool:
         """Continue the curve from a state; ignore training on other data."""
@@ -231,24 +286,29 @@ class RecoveryRecorder:
         if (
             (model.size, data.keep.shape) != (run.model.size, run.data.keep.shape)
             or state.n != run.data.n
-            or data.keep[self._probe.forgotten].any()
+            or data.keep[self.probe.forgotten].any()
         ):
             return False
         with untimed():
             self._latest = self._evaluated_rows(state)
-        return True
+        if self.first is None:
+            self.first = self._latest.params
+        return run.data.num_classes > 0
 
     def after_round(self, state: PeerState) -> None:
         """Count a round, and measure the state before it if that is due."""
         assert self._latest is not None
         with untimed():
             if self._done % 2 ** (self._done // DENSE_ROUNDS).bit_length() == 0:
-                self._points[self._done] = self._probe.measure(self._latest.params)
+                self._points[self._done] = self.probe.measure(self._latest.params)
             self._latest, self._done = self._evaluated_rows(state), self._done + 1
 
-    def curve(self, final: PeerState) -> RecoveryCurve:
+    def curve(self, final: PeerState) -> RecoveryCurve | None:
         """Return the curve that ends in the outcome's models."""
-        last = self._probe.measure(self._evaluated_rows(final).params)
+        self.final = self._evaluated_rows(final).params
+        if not self._run.data.num_classes:
+            return None
+        last = self.probe.measure(self.final)
         led_there = self._latest is not None and self._latest.round == final.round
         points = {**self._points, self._done: last} if led_there else {0: last}
         test, forget, attack = np.array(list(points.values())).T
@@ -257,12 +317,12 @@ class RecoveryRecorder:
             test_accuracy=test,
             forget_accuracy=forget,
             attack_success=attack,
-            test_samples=len(self._probe.test),
-            peers=len(self._probe.peers),
+            test_samples=len(self.probe.test),
+            peers=len(self.probe.peers),
         )
 
     def _evaluated_rows(self, state: PeerState) -> PeerState:
-        return PeerState(params=state.params[self._probe.peers], round=state.round)
+        return PeerState(params=state.params[self.probe.peers], round=state.round)
 
 
 @contextmanager
@@ -284,11 +344,12 @@ def _stratified(batch: TensorBatch, among: NDArray[np.bool_], most: int) -> Tens
     index = torch.from_numpy(np.flatnonzero(among))
     if batch.labels.ndim == 1:
         index = index[batch.labels[index].argsort(stable=True)]
-    index = _evenly_spaced(index, most)
+    index = evenly_spaced(index, most)
     return TensorBatch(batch.inputs[index], batch.labels[index])
 
 
-def _evenly_spaced(index: Tensor, most: int) -> Tensor:
+def evenly_spaced(index: Tensor, most: int) -> Tensor:
+    """Return at most ``most`` evenly spaced entries."""
     return (
         index if len(index) <= most else index[torch.arange(most) * len(index) // most]
     )

@@ -44,7 +44,7 @@ def convergence_warning(run: TrainedRun) -> str:
     ):
         return (
             f"{what}{f' on {subset:,} samples' if subset else ''} went from "
-            f"{_format_score(run, scores[earlier[-1]])} to {_format_score(run, last)} "
+            f"{format_score(run, scores[earlier[-1]])} to {format_score(run, last)} "
             f"after round {history.rounds[earlier[-1]]} of {end}"
         )
     if run.config.local_layers or run.model.mix_block is not None:
@@ -57,13 +57,14 @@ def convergence_warning(run: TrainedRun) -> str:
     if is_score_clearly_better(run, together, scores[-1]):
         return (
             f"the peers have not reached consensus, with a {what} of "
-            f"{_format_score(run, scores[-1])} against {_format_score(run, together)} "
+            f"{format_score(run, scores[-1])} against {format_score(run, together)} "
             "for their average model"
         )
     return ""
 
 
-def _format_score(run: TrainedRun, score: float) -> str:
+def format_score(run: TrainedRun, score: float) -> str:
+    """Format a score: an accuracy in percent, an error or loss without its minus."""
     if run.score == "accuracy":
         return f"{100 * score:.1f} %"
     return f"{score if run.score == 'metric' else -score:.3g}"

@@ -15,7 +15,6 @@ from dfl_unlearn import (
     NewtonFisher,
     PeerData,
     SimulationConfig,
-    compare,
     simulate,
     unlearn,
 )
@@ -149,6 +148,7 @@ def test_a_network_loses_a_trigger_and_keeps_its_accuracy(poisoned):
     assert outcome.cost.sample_gradients < 0.4 * retrained.cost.sample_gradients
     assert outcome.certificate.status == "heuristic"
     assert "note_steps" not in outcome.info
+    assert "lost accuracy" not in str(outcome)
     assert torch.equal(outcome.state.params, again.state.params)
 
 
@@ -159,7 +159,7 @@ def test_a_network_loses_a_class(poisoned):
     assert hits(poisoned, poisoned.state, x[y == 6], 6) > 0.8
     assert hits(poisoned, outcome.state, x[y == 6], 6) == 0
     assert hits(poisoned, outcome.state, x[y != 6], y[y != 6]) > 0.92
-    assert "note_steps" not in outcome.info  # the forgotten class is no lost accuracy
+    assert "lost accuracy" not in str(outcome)  # the forgotten class does not count
 
 
 @pytest.mark.slow
@@ -184,16 +184,6 @@ def test_a_fit_that_is_not_regained_is_told(poisoned, monkeypatch):
     empty = TensorBatch(poisoned.data.test.inputs[:0], poisoned.data.test.labels[:0])
     untested = poisoned.replaced(data=replace(poisoned.data, test=empty))
     assert "did not recover the fit" in str(unlearn(untested, REQUEST, "newton-fisher"))
-
-
-@pytest.mark.long
-def test_lost_accuracy_is_printed_where_the_loss_hides_it(poisoned, monkeypatch):
-    monkeypatch.setattr(natural_gradient_refit, "_WAY_BACK", 0.95)
-    monkeypatch.setattr(natural_gradient_refit, "_RATE", 1e-6)
-    monkeypatch.setattr(natural_gradient_refit, "_TOLERATED", 1e6)
-    assert "lost accuracy" in str(unlearn(poisoned, REQUEST, "newton-fisher"))
-    table = compare(poisoned, REQUEST, "newton-fisher", reference=False)
-    assert "lost accuracy" in " ".join(str(table).split())
 
 
 @pytest.mark.long

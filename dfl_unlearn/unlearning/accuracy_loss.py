@@ -1,0 +1,242 @@
+"""The note on an outcome whose models score clearly worse on the test set.
+
+Like the recovery curve, whose evaluations it reuses, this is measured by the simulator:
+it changes no model, adds no cost, and no certificate covers it.
+"""
+
+import math
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.personal_state import personalized_params
+from dfl_unlearn.engine.training.convergence_warnings import format_score
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.recovery_curve import MOST_PEERS, RecoveryRecorder
+
+LOST_ACCURACY = "lost accuracy"
+"""The first words of the note."""
+
+_POINTS, _SAMPLES = 0.02, 7  # a large drop in accuracy exceeds both
+_RELATIVE = 0.07  # a large change of any other score
+_NEGLIGIBLE_ERROR = 1e-3  # as a fraction of the targets' variance
+_SINGLE_PEER = 3  # factor on the tolerance, since training makes single peers fluctuate
+_FEW_OWNERS = 4
+_STANDARD_ERRORS = 3
+_SIZES = (1024, 4096, 10_000)  # of the test subsets after the recovery curve's
+_MOST_WORK = 2e9  # parameters * samples, for a subset above the smallest
+_CONSENSUS = 0.1  # the models' spread, as a fraction of that before the request
+
+
+@dataclass(frozen=True)
+class _Drop:
+    """Two scores on the same test samples; higher is better."""
+
+    before: float
+    after: float
+    samples: int
+
+
+def add_accuracy_loss_note(outcome: Outcome, recorder: RecoveryRecorder) -> Outcome:
+    """Add one note if the peers or an owner lost much test score on retained classes.
+
+    ``retrain`` gets none, since it defines what the removal of the data costs. An
+    outcome that is held for review already has such a note.
+
+    Returns:
+        The outcome, with the note if one applies.
+    """
+    exempt = outcome.protocol_name == "retrain" or outcome.status == "held_for_review"
+    if exempt or not len(recorder.probe.test):
+        return outcome
+    with limited_threads(outcome.run.config.threads), np.errstate(all="ignore"):
+        loss = _LossCheck(outcome, recorder).describe()
+    if not loss:
+        return outcome
+    return replace(outcome, notes=(*outcome.notes, f"{LOST_ACCURACY}: {loss}"))
+
+
+class _LossCheck:
+    """Compares an outcome's models with earlier ones, and with its reference if any."""
+
+    def __init__(self, outcome: Outcome, recorder: RecoveryRecorder) -> None:
+        run, reference = outcome.run, outcome.reference
+        self._outcome, self._run, self._probe = outcome, run, recorder.probe
+        # The models of all peers:
+        self._original = personalized_params(run.state.params, run.personal)
+        self._unlearned = personalized_params(outcome.state.params, outcome.personal)
+        self._retrained = None if reference is None else reference.state.params
+        # The models of the probe's peers:
+        assert recorder.final is not None
+        self._before = self._original[self._probe.peers]
+        self._corrected = self._final = recorder.final
+        # Other protocols need their recovery rounds to forget or to repair.
+        if outcome.protocol_name == "newton-fisher" and recorder.first is not None:
+            self._corrected = recorder.first
+
+    def describe(self) -> str:
+        """Return the most informative loss with its remedy, or ""."""
+        if self._acts_locally:
+            return self._owner_loss() or self._mean_loss(self._final)
+        return (
+            self._recovery_loss() or self._mean_loss(self._final) or self._owner_loss()
+        )
+
+    @cached_property
+    def _acts_locally(self) -> bool:
+        """Whether single peers unlearn, rather than the network as a whole."""
+        if self._corrected is not self._final:
+            return False
+        unchanged = map(torch.equal, self._before, self._final)
+        return self._outcome.protocol_name == "at-peer" or any(unchanged)
+
+    @cached_property
+    def _reaches_consensus(self) -> bool:
+        """Whether the protocol gave one model to peers that had different ones."""
+        before, after = (
+            float((rows - rows[0]).norm()) for rows in (self._before, self._corrected)
+        )
+        return after < _CONSENSUS * before and self._run.model.mix_block is None
+
+    def _recovery_loss(self) -> str:
+        drops = self._drops(self._corrected, self._final)
+        if not drops:
+            return ""
+        change = f"during recovery, {self._mean} {self._format(drops[0])}"
+        if self._mean_loss(self._corrected):
+            return (
+                f"{change}; recovery_rounds=0 avoids that, but the correction loses "
+                f"accuracy too; {self._remedy()}"
+            )
+        return f"{change}; set recovery_rounds=0"
+
+    def _mean_loss(self, models: Tensor) -> str:
+        drops = self._drops(self._before, models)
+        subject, averaged = self._mean, not drops
+        if averaged:
+            drops = self._drops_from_average(self._original, models)
+            subject = f"compared with the averaged original model, {subject}"
+        if not drops:
+            return ""
+        if (retrained := self._retrained) is not None:
+            # On non-IID data, only the average of the retrained models may be better.
+            averaged = not self._drops(retrained[self._probe.peers], models)
+            if averaged and not self._drops_from_average(retrained, models):
+                return ""
+        return f"{subject} {self._format(drops[0])}; {self._remedy(averaged=averaged)}"
+
+    def _drops_from_average(self, params: Tensor, models: Tensor) -> dict[int, _Drop]:
+        """Compare a consensus with the one that plain averaging would have given."""
+        if not self._reaches_consensus:
+            return {}
+        return self._drops(params.mean(dim=0, keepdim=True), models)
+
+    def _owner_loss(self) -> str:
+        owners = self._most_changed_owners()
+        scored = self._probe.peers.tolist()
+        if set(owners) <= set(scored):
+            index = [scored.index(owner) for owner in owners]
+            before = self._probe.select(self._before, index)
+            models = self._probe.select(self._final, index)
+        else:
+            before, models = self._original[owners], self._unlearned[owners]
+        drops = self._drops(before, models, each=True)
+        if drops and self._retrained is not None:
+            avoidable = self._drops(self._retrained[owners], models, each=True)
+            drops = {k: drop for k, drop in drops.items() if k in avoidable}
+        if not drops:
+            return ""
+        worst = max(drops, key=lambda k: drops[k].before - drops[k].after)
+        peer = format_peer(self._run.topology.labels, owners[worst])
+        return f"at {peer}, the {self._format(drops[worst])}; {self._remedy()}"
+
+    def _most_changed_owners(self) -> list[int]:
+        """Return the requester and the owners that moved furthest, unless they left."""
+        request = self._outcome.request
+        owners = [i for i in request.peers if i not in self._outcome.topology.left]
+        most = MOST_PEERS if self._acts_locally else _FEW_OWNERS
+
+        def priority(peer: int) -> tuple[bool, float]:
+            distance = (self._unlearned[peer] - self._original[peer]).norm()
+            return peer == request.requester, float(distance)
+
+        return owners if len(owners) <= most else sorted(owners, key=priority)[-most:]
+
+    def _drops(
+        self, old: Tensor, new: Tensor, *, each: bool = False
+    ) -> dict[int, _Drop]:
+        """Return the large drops of ``each`` model by row, or of their mean as row 0.
+
+        The test subset grows until the mean of the paired differences is several
+        standard errors away from the tolerance. Most outcomes need only the first.
+        """
+        if old.equal(new):
+            return {}
+        factor = _SINGLE_PEER if each and not self._acts_locally else 1
+        for size in self._sizes:
+            old_scores = self._probe.test_scores(old, size, each=each)
+            new_scores = self._probe.test_scores(new, size, each=each)
+            before, after = old_scores.mean(axis=1), new_scores.mean(axis=1)
+            excess = before - after - factor * self._tolerance(before)
+            excess[np.isfinite(before) & np.isnan(after)] = np.inf  # an overflow
+            standard_error = (old_scores - new_scores).std(axis=1) / math.sqrt(size)
+            margin = _STANDARD_ERRORS * standard_error
+            harmless = (excess < -margin).all()
+            if harmless or (size >= _SIZES[0] and (excess > margin).any()):
+                break
+        return {
+            k: _Drop(before[k], after[k], size)
+            for k in np.flatnonzero(excess > 0).tolist()
+        }
+
+    @cached_property
+    def _sizes(self) -> list[int]:
+        """The sizes of the test subsets, ascending."""
+        first = len(self._probe.test)
+        affordable = max(_SIZES[0], int(_MOST_WORK / self._run.model.size))
+        most = min(affordable, int(self._probe.retained_tests.sum()))
+        return sorted({first, *(max(first, min(size, most)) for size in _SIZES)})
+
+    def _tolerance(self, scores: NDArray[np.float64]) -> NDArray[np.float64] | float:
+        """Return the largest drop from these scores that gets no note."""
+        if self._run.score == "accuracy":
+            return max(_POINTS, (_SAMPLES + 0.5) / self._sizes[-1])
+        least = 0.0
+        if self._run.score == "mse":
+            variance = self._probe.test.labels.numpy().var(axis=0).mean()
+            least = _NEGLIGIBLE_ERROR * variance
+        return np.maximum(_RELATIVE * np.abs(scores), least)
+
+    @property
+    def _mean(self) -> str:
+        scored, members = len(self._probe.peers), len(self._outcome.topology.members)
+        which = "the" if scored == members else f"{scored} of the {members:,}"
+        return f"{which} peers' mean"
+
+    def _format(self, drop: _Drop) -> str:
+        run, retained = self._run, self._probe.retained_tests
+        name = "error" if run.score == "mse" else run.score
+        classes = "" if retained.all() else " on the retained classes"
+        verb = "rose" if run.score in ("mse", "loss") else "fell"
+        subset = ""
+        if drop.samples < retained.sum():
+            subset = f" on {drop.samples:,} of {retained.sum():,} test samples"
+        return (
+            f"test {name}{classes} {verb} from {format_score(run, drop.before)} to "
+            f"{format_score(run, drop.after)}{subset}"
+        )
+
+    def _remedy(self, *, averaged: bool = False) -> str:
+        retrain = "use 'retrain'" + (" and average its models" if averaged else "")
+        if self._retrained is not None:
+            return f"{retrain}, which scores better"
+        return (
+            f"{retrain}, unless the removed data explain the loss (reference=True "
+            "checks that)"
+        )

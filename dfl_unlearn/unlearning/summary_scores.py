@@ -1,0 +1,66 @@
+"""The test scores in an outcome's summary, all on the same peers and samples."""
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn.data.subsampled_test_set import LEAST_ROWS, num_test_samples_used
+from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.personal_state import personalized_params
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
+from dfl_unlearn.engine.run_device import on_run_device
+from dfl_unlearn.engine.trained_run import (
+    HELD_OUT,
+    TrainedRun,
+    describe_scored_test_samples,
+)
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.recovery_curve import evenly_spaced
+
+_MOST_WORK = 2_000_000_000  # peers * test samples * parameters
+_LEAST_PEERS, _LEAST_SAMPLES = 4, 128
+
+
+def format_test_scores(
+    run: TrainedRun,
+    unlearned: Tensor,
+    *,
+    topology: Topology,
+    reference: TrainedRun | None,
+) -> str:
+    """Format the mean test score after, before and retrained; "" without a test set."""
+    members, total = torch.tensor(topology.members), len(run.data.test)
+    if not total:
+        return ""
+    predictions = _MOST_WORK // run.model.size
+    most_peers = max(_LEAST_PEERS, predictions // min(total, LEAST_ROWS))
+    peers = evenly_spaced(members, most_peers)
+    most_rows = max(_LEAST_SAMPLES, predictions // len(peers))
+    rows = min(most_rows, num_test_samples_used(total, run.data.n))
+
+    def score(params: Tensor, source: TrainedRun | None = None) -> str:
+        if source is not None and rows == total and _is_scored(source, params, total):
+            assert source.history is not None
+            scores = source.history.final.accuracy[-1, peers.numpy()]
+        else:
+            scores = peer_scores(run.model, params[peers], run.data, rows=rows)
+        return f"{scores.mean():.4f}"
+
+    original = personalized_params(run.state.params, run.personal)
+    with limited_threads(run.config.threads), on_run_device(run.config):
+        text = f"{score(unlearned)}, before {score(original, run)}"
+        if reference is not None:
+            text += f", retrained {score(reference.state.params, reference)}"
+    sizes = (rows, total, "test samples"), (len(peers), len(members), "peers")
+    subsets = [f"{k:,} of {n:,} {what}" for k, n, what in sizes if k < n]
+    return f"{text} (each measured on {' and '.join(subsets)})" if subsets else text
+
+
+def _is_scored(run: TrainedRun, params: Tensor, total: int) -> bool:
+    """Return whether the history ends with these models on the whole test set."""
+    return (
+        total == len(run.data.test)
+        and run.history_is_current
+        and not describe_scored_test_samples(run)
+        and HELD_OUT not in run.info
+        and params is run.state.params
+    )
