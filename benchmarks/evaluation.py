@@ -9,14 +9,22 @@ times the latter against a large matrix product with as many multiplications.
 ``--overlap`` needs two cores: it times a round and an evaluation sequentially and in
 two threads.
 
+``--comparison FOLDER`` times ``print(compare(...))`` for ``small-cnn`` on MNIST,
+with this checkout and with that of another version, in fresh processes on one thread.
+
     python benchmarks/evaluation.py --errors
     python benchmarks/evaluation.py --kernel compiled --test-on-training-rows
+    python benchmarks/evaluation.py --comparison ../dfl-unlearn-0.2.0
 """
 
 import argparse
+import os
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
@@ -36,6 +44,16 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.scoring.sampled_estimate import ROWS, estimated_scores
 from dfl_unlearn.rng import RngTree
+
+COMPARISON = """
+import time
+from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
+
+run = simulate("ring", PeerData.load("mnist", peers=8), "small-cnn", rounds=10)
+began = time.process_time()
+print(compare(run, ForgetRequest.whole_peer(1), ["retrain", "fine-tune"]))
+print(time.process_time() - began)
+"""
 
 
 class Stamps:
@@ -111,6 +129,27 @@ def overlap(run: TrainedRun) -> None:
     print(f"evaluation and round: sequential {one:.2f} s, two threads {two:.2f} s")
 
 
+def comparison_seconds(checkout: Path) -> float:
+    """Return the CPU time of a printed comparison with the package in a folder."""
+    output = subprocess.check_output(
+        [sys.executable, "-c", COMPARISON],
+        cwd=checkout,
+        env={**os.environ, "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"},
+    )
+    return float(output.split()[-1])
+
+
+def comparison(other: Path, repeats: int) -> None:
+    """Print the median CPU time of both versions, which take turns."""
+    checkouts = Path(__file__).resolve().parents[1], other.resolve()
+    seconds = [list(map(comparison_seconds, checkouts)) for _ in range(repeats)]
+    ours, theirs = np.median(seconds, axis=0)
+    print(
+        f"print(compare(...)), CPU time, median of {repeats}: {ours:.1f} s, other "
+        f"version {theirs:.1f} s, ratio {ours / theirs:.2f}"
+    )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--peers", type=int, default=10_000)
@@ -120,7 +159,14 @@ def main() -> None:
     parser.add_argument("--kernel", default="auto")
     for flag in ("--test-on-training-rows", "--errors", "--overlap"):
         parser.add_argument(flag, action="store_true")
+    parser.add_argument("--comparison", type=Path, metavar="FOLDER")
+    parser.add_argument("--repeats", type=int, default=3, help="of --comparison")
     args = parser.parse_args()
+    if args.comparison:
+        if not (args.comparison / "dfl_unlearn").is_dir():
+            parser.error("--comparison: must be a folder that contains dfl_unlearn/")
+        comparison(args.comparison, args.repeats)
+        return
     data, stamps = PeerData.load(args.data, peers=args.peers), Stamps()
     if args.test_on_training_rows:
         data = replace(data, test=data.store)

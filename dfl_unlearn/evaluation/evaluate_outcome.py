@@ -6,7 +6,7 @@ metrics of a model thus share one pass over each set, even if they use a subset 
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -31,7 +31,11 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.scoring.inference import BLOCK_ROWS, Predictor, row_blocks
-from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
+from dfl_unlearn.engine.scoring.per_sample_scores import (
+    Remembered,
+    mean_over_labels,
+    remembered_evaluation,
+)
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -60,6 +64,7 @@ RETAIN_ROWS = 10_000
 """Maximum number of retain samples evaluated; more are subsampled evenly."""
 
 _SHARED_BYTES = CACHE_BYTES // 8  # subsets of larger predictions are recomputed
+_KEPT_BYTES = CACHE_BYTES // 4  # between two calls of a ``SharedEvaluation``
 _QUIET_SECONDS = 5.0
 
 _ORDER = (*SETS, "")
@@ -70,6 +75,7 @@ _NO_REFERENCE = (
 
 Score = Callable[..., Tensor]
 Row = dict[str, Any]
+Entries = dict[tuple[object, ...], Tensor]
 
 _log = logging.getLogger(__name__)
 
@@ -97,7 +103,7 @@ class Cache:
         """Create a cache of ``limit`` bytes; what does not fit is recomputed."""
         self.free = limit
         self.sets: dict[SetName, TensorBatch] = {}
-        self._kept: dict[tuple[object, ...], Tensor] = {}
+        self._kept: Entries = {}
         self._common: set[tuple[object, ...]] = set()
 
     def get(
@@ -127,14 +133,24 @@ class Cache:
                 self._common.add(key)
         return value
 
-    def common(self) -> dict[tuple[object, ...], Tensor]:
+    def common(self) -> Entries:
         """Return the entries that are the same for every protocol."""
         return {key: kept for key, kept in self._kept.items() if key in self._common}
 
-    def keep_common(self) -> None:
-        """Drop the protocol-dependent entries before evaluating the next protocol."""
-        for key in self._kept.keys() - self._common:
-            self.free += self._kept.pop(key).nbytes
+    def keep_common(self) -> Entries:
+        """Remove the protocol-dependent entries, and return them."""
+        own = {key: self._kept.pop(key) for key in self._kept.keys() - self._common}
+        self.free += _size(own)
+        return own
+
+    def restore(self, entries: Entries, *, common: bool = False) -> None:
+        """Add entries that were computed earlier."""
+        for key, value in entries.items():
+            self.get(key, value.detach, common=common)
+
+
+def _size(entries: Entries) -> int:
+    return sum(value.nbytes for value in entries.values())
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -425,6 +441,14 @@ class EvaluationView:
         return "reference" if equal else self.world
 
     @cached_property
+    def remembered(self) -> Remembered | None:
+        """These models' test results from the end of training, if still in memory."""
+        classes = self.data.num_classes
+        return remembered_evaluation(
+            self.model, self.state.params, self.holdout, classes
+        )
+
+    @cached_property
     def classes_gone(self) -> tuple[int, ...]:
         """Classes that the request removes entirely from all peers; () if none."""
         if not self.data.num_classes or self.data.label_columns:
@@ -538,11 +562,14 @@ class EvaluationView:
 
     def _predictions(self, name: SetName, batch: TensorBatch, rows: slice) -> Tensor:
         """Return all peers' outputs on a slice of a set, cached if they fit."""
-        return self.cache.get(
-            (self.cached_as, name, rows.start),
-            lambda: self._predictor(batch.inputs[rows]),
-            common=self.cached_as == "reference",
-        )
+
+        def predict() -> Tensor:
+            if name == "test" and self.remembered and self.remembered.logits:
+                return self.remembered.logits[rows.start].clone()
+            return self._predictor(batch.inputs[rows])
+
+        key = (self.cached_as, name, rows.start)
+        return self.cache.get(key, predict, common=self.cached_as != "after")
 
     @cached_property
     def _predictor(self) -> Predictor:
@@ -629,6 +656,58 @@ def evaluate_outcomes(
             tables.append(_evaluate_view(view, metrics, WORLDS, None, optional))
             progress.advance()
     return tables
+
+
+class SharedEvaluation:
+    """Metrics of several outcomes, each computed once, whenever it is first needed.
+
+    Predictions are kept for later metrics, as far as they fit into ``_KEPT_BYTES``.
+    """
+
+    def __init__(self, outcomes: Sequence[Outcome]) -> None:
+        """Group the outcomes that share their original and retrained models."""
+        self._outcomes = outcomes
+        self._groups: list[list[int]] = []
+        for k, outcome in enumerate(outcomes):
+            if k == 0 or not _share_run_and_request(outcomes[k - 1], outcome):
+                self._groups.append([])
+            self._groups[-1].append(k)
+        self._rows: list[dict[str, list[Mapping[str, Any]]]] = [{} for _ in outcomes]
+        self._kept: dict[tuple[str, int], Entries] = {}
+
+    def tables(self, metrics: Iterable[str] | None = None) -> tuple[ResultsTable, ...]:
+        """Return each outcome's rows of the metrics that apply; None: the defaults."""
+        names = _default_metric_names() if metrics is None else dict.fromkeys(metrics)
+        missing = [m for m in names if any(m not in rows for rows in self._rows)]
+        if missing:
+            self._measure(missing)
+        return tuple(
+            ResultsTable._from_validated(row for name in names for row in rows[name])
+            for rows in self._rows
+        )
+
+    def _measure(self, names: Sequence[str]) -> None:
+        with phase("evaluating", len(self._outcomes), unit="protocols") as progress:
+            for number, group in enumerate(self._groups):
+                cache = Cache()
+                cache.restore(self._kept.pop(("group", number), {}), common=True)
+                for k in group:
+                    self._measure_outcome(k, names, cache)
+                    progress.advance()
+                self._keep(("group", number), cache.common())
+
+    def _measure_outcome(self, k: int, names: Sequence[str], cache: Cache) -> None:
+        cache.restore(self._kept.pop(("outcome", k), {}))
+        view = replace(EvaluationView.of(self._outcomes[k]), cache=cache)
+        rows: dict[str, list[Mapping[str, Any]]] = {name: [] for name in names}
+        for row in _evaluate_view(view, (), WORLDS, None, names).rows:
+            rows[row["metric"]].append(row)
+        self._rows[k] |= rows
+        self._keep(("outcome", k), cache.keep_common())
+
+    def _keep(self, key: tuple[str, int], entries: Entries) -> None:
+        if sum(map(_size, (entries, *self._kept.values()))) <= _KEPT_BYTES:
+            self._kept[key] = entries
 
 
 def _share_run_and_request(one: Outcome, other: Outcome) -> bool:

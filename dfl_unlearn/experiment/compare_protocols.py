@@ -167,14 +167,14 @@ class ProtocolComparison(ExportableTable, ResultsView):
 
     def __repr__(self) -> str:
         """Return headline, table, legend and notes."""
-        return self._text_table(title=self.headline).to_text()
+        return self._text_table(headline=True).to_text()
 
     def _repr_html_(self) -> h.Html:
         """Return headline, table and notes as HTML for notebooks."""
-        return self._text_table(title=self.headline).to_html()
+        return self._text_table(headline=True).to_html()
 
     def _text_table(
-        self, metrics: Iterable[str] | None = None, title: str = ""
+        self, metrics: Iterable[str] | None = None, *, headline: bool = False
     ) -> TextTable:
         also = AGAINST_RETRAINING * all(o.reference is not None for o in self.outcomes)
         notes = []
@@ -194,7 +194,7 @@ class ProtocolComparison(ExportableTable, ResultsView):
             Row(method=r.protocol, world="after", cells={}, runs=0, reason=_reason(r))
             for r in self.refusals
         ]
-        title = title or f"Forgetting {table.what}"
+        title = table.headline if headline else f"Forgetting {table.what}"
         return table.to_text_table(title, missing, metrics)
 
     def _crashed(self) -> list[str]:

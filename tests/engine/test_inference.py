@@ -22,6 +22,7 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.kernels import selection
 from dfl_unlearn.engine.scoring import inference, per_sample_scores
 from dfl_unlearn.engine.scoring.inference import Predictor
+from dfl_unlearn.evaluation import evaluate_outcome
 from dfl_unlearn.unlearning.recovery_curve import RecoveryProbe
 
 SHAPE = (1, 16, 16)
@@ -198,20 +199,68 @@ def test_all_metrics_of_a_model_share_one_pass_over_each_set(predicted):
     assert set(predicted.values()) == {1}
 
 
-def test_a_comparison_reuses_the_final_scores_of_training_without_changing_them(
+def test_a_comparison_reuses_the_final_logits_of_training_without_changing_them(
     predicted, monkeypatch
 ):
     # The recovery curve has its own pass over a few hundred samples.
     monkeypatch.setattr(RecoveryProbe, "measure", lambda probe, rows: (0.0,) * 3)
     config = SimulationConfig(rounds=2, evaluate_every=0)
     run = simulate("ring", blobs(), "mlp", config)
-    result = compare(run, ForgetRequest.whole_peer(1), ["retrain"])
+    names = ["test-accuracy", "mia-loss-auc", "prediction-kl", "gap"]
+    result = compare(run, ForgetRequest.whole_peer(1), ["retrain"], metrics=names)
     frame = result.to_frame()
-    mean = run.state.params.mean(dim=0)[-4:].tolist()  # for the convergence note
-    assert {n for key, n in predicted.items() if list(key[:4]) != mean} == {1}
+    assert set(predicted.values()) == {1}
     per_sample_scores._REMEMBERED.clear()
-    table = evaluate(result["retrain"], "test-accuracy", "before")
-    assert table.rows[0]["value"] == frame.loc["before", "test-accuracy"]
+    table = evaluate(result["retrain"], names, "before").filter(peer=-1)
+    assert [row["value"] for row in table.rows] == frame.loc["before", names].tolist()
+    assert max(predicted.values()) == 2
+
+
+def test_only_the_latest_logits_of_training_stay_in_memory(monkeypatch):
+    monkeypatch.setattr(per_sample_scores, "_LOGIT_BYTES", 4 * 1100 * 3 * 4)
+    run = simulate("ring", blobs(), "mlp", rounds=2)
+    unlearn(run, ForgetRequest.whole_peer(1), "retrain")
+    entries = per_sample_scores._REMEMBERED[run.model].values()
+    assert [list(entry.logits) for entry in entries] == [[], [0, 1024]]
+
+
+@pytest.fixture
+def comparison(monkeypatch):
+    # This metric has its own pass over the samples of the recovery curve.
+    monkeypatch.setattr(RecoveryProbe, "test_accuracy", lambda probe, params: 0.5)
+    run = simulate("ring", blobs(test=90), "mlp", rounds=2)
+    request = ForgetRequest.samples(1, range(9))
+    return compare(run, request, ["fine-tune", "retrain", "negation"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", [1, -1])
+def test_all_outputs_of_a_comparison_share_one_forward_pass(
+    comparison, predicted, order, tmp_path
+):
+    outputs = [
+        lambda: comparison.headline,
+        comparison.to_frame,
+        lambda: str(comparison),
+        comparison.to_latex,
+        comparison.plot,
+        lambda: comparison.write_report(tmp_path / "report.html"),
+    ]
+    for output in outputs[::order]:
+        output()
+    assert set(predicted.values()) == {1}
+    for outcome, table in zip(comparison.outcomes, comparison.tables, strict=True):
+        assert repr(table.rows) == repr(evaluate(outcome).rows)
+
+
+def test_printing_takes_one_pass_even_if_the_predictions_are_too_large_to_keep(
+    comparison, predicted, monkeypatch
+):
+    monkeypatch.setattr(evaluate_outcome, "_KEPT_BYTES", 0)
+    str(comparison)
+    comparison.to_frame()
+    assert set(predicted.values()) == {1}
+    comparison.measured(("agreement",))
     assert max(predicted.values()) == 2
 
 

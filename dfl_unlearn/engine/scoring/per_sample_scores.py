@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from functools import cached_property
 from hashlib import sha256
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -24,10 +25,17 @@ from dfl_unlearn.models.custom_targets import own_scores
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LinearLayer
 
+
+class Remembered(NamedTuple):
+    """Test accuracies ``(N,)``, and logits by the first sample of their block."""
+
+    accuracy: NDArray[np.float64]
+    logits: dict[int, Tensor]
+
+
 _MOST_REMEMBERED = 16
-_REMEMBERED: WeakKeyDictionary[FlatModel, dict[bytes, NDArray[np.float64]]] = (
-    WeakKeyDictionary()
-)
+_LOGIT_BYTES = 2**26  # of all remembered evaluations of a model; the latest stay
+_REMEMBERED: WeakKeyDictionary[FlatModel, dict[bytes, Remembered]] = WeakKeyDictionary()
 
 
 class SampleScorer:
@@ -55,14 +63,21 @@ class SampleScorer:
         """Return the scores of ``(n, P)`` models, shape ``(n, B)``, float64."""
         return torch.cat(list(self.blocks(params)), dim=1)
 
-    def blocks(self, params: Tensor) -> Iterator[Tensor]:
-        """Yield the scores of ``(n, P)`` models on consecutive blocks of samples."""
+    def blocks(
+        self, params: Tensor, logits: dict[int, Tensor] | None = None
+    ) -> Iterator[Tensor]:
+        """Yield the scores of ``(n, P)`` models on consecutive blocks of samples.
+
+        ``logits`` receives each block's outputs under the index of its first sample.
+        """
         if (own := self._model.own_score) is not None:
             yield own_scores(own, self._model, params, self._inputs, self._labels)
             return
         predict = Predictor(self._model, params)
         for rows in row_blocks(len(self._labels), len(params), self._outputs):
             out, labels = predict(self._inputs[rows]), self._labels[rows]
+            if logits is not None:
+                logits[rows.start] = out
             if self._classes > 0:
                 yield mean_over_labels(predicted_classes(out) == labels)
             elif self._model.reads_texts:
@@ -106,17 +121,27 @@ def peers_per_block(classes: int) -> int:
 
 
 def mean_scores(
-    model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
+    model: FlatModel,
+    params: Tensor,
+    rows: TensorBatch,
+    classes: int,
+    *,
+    logits: dict[int, Tensor] | None = None,
 ) -> NDArray[np.float64]:
-    """Return each peer's mean score, shape ``(N,)``; NaN if there are no samples."""
+    """Return each peer's mean score, shape ``(N,)``; NaN if there are no samples.
+
+    For ``logits``, see ``SampleScorer.blocks``; it stays empty unless all peers form
+    one block.
+    """
     if len(rows) == 0:
         return np.full(len(params), np.nan)
     scoring = SampleScorer(model, rows, classes=classes, like=params)
+    logits = logits if len(params) <= scoring.block else None
     sums = []
     with phase("evaluating", len(params) * len(rows), unit="predictions") as progress:
         for some in params.split(scoring.block):
             sums.append(torch.zeros(len(some), dtype=torch.float64, device=some.device))
-            for scores in scoring.blocks(some):
+            for scores in scoring.blocks(some, logits):
                 sums[-1] += scores.sum(dim=1)
                 progress.advance(scores.numel())
     return torch.cat(sums).cpu().numpy() / len(rows)
@@ -125,23 +150,32 @@ def mean_scores(
 def remember_accuracy(
     model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
 ) -> NDArray[np.float64]:
-    """Return ``mean_scores``, and keep accuracies for ``remembered_accuracy``."""
-    scores = mean_scores(model, params, rows, classes)
-    if key := _content_key(params, rows, classes):
-        known = _REMEMBERED.setdefault(model, {})
-        known[key] = scores.copy()
-        if len(known) > _MOST_REMEMBERED:
-            del known[next(iter(known))]
+    """Return ``mean_scores``, and keep the result for ``remembered_evaluation``."""
+    key = _content_key(params, rows, classes)
+    if not key:
+        return mean_scores(model, params, rows, classes)
+    logits: dict[int, Tensor] = {}
+    size = len(params) * rows.labels.numel() * classes * params.itemsize
+    wanted = logits if size <= _LOGIT_BYTES else None
+    scores = mean_scores(model, params, rows, classes, logits=wanted)
+    known = _REMEMBERED.setdefault(model, {})
+    known[key] = Remembered(scores.copy(), logits)
+    if len(known) > _MOST_REMEMBERED:
+        del known[next(iter(known))]
+    held = 0
+    for entry in reversed([*known.values()]):
+        held += sum(block.nbytes for block in entry.logits.values())
+        if held > _LOGIT_BYTES:
+            entry.logits.clear()
     return scores
 
 
-def remembered_accuracy(
+def remembered_evaluation(
     model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
-) -> NDArray[np.float64] | None:
-    """Return the accuracies that the end of training measured for these, or None."""
+) -> Remembered | None:
+    """Return what the end of training measured for these, or None; do not modify it."""
     known = _REMEMBERED.get(model)
-    found = known.get(_content_key(params, rows, classes)) if known else None
-    return None if found is None else found.copy()
+    return known.get(_content_key(params, rows, classes)) if known else None
 
 
 def _content_key(params: Tensor, rows: TensorBatch, classes: int) -> bytes:

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.scoring.inference import predicted_classes
-from dfl_unlearn.engine.scoring.per_sample_scores import remembered_accuracy
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName, measures, metrics
@@ -148,11 +147,8 @@ def _accuracy(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
     view.check_task(metric, classes=True)
 
     def measure() -> Tensor:
-        if rows == "test":
-            models = view.model, view.state.params
-            known = remembered_accuracy(*models, view.rows(rows), view.data.num_classes)
-            if known is not None:
-                return torch.from_numpy(known)
+        if rows == "test" and view.remembered is not None:
+            return torch.from_numpy(view.remembered.accuracy)
         return view.average(rows, lambda out, labels: predicted_classes(out) == labels)
 
     key = ("accuracy", view.cached_as, rows)
@@ -165,9 +161,13 @@ def _own_score(view: EvaluationView, rows: SetName, name: str) -> Tensor | None:
     if own is None or name not in (own.name, "loss"):
         return None
     batch, score = view.rows(rows), OwnScore("loss") if name == "loss" else own
-    return own_scores(
-        score, view.model, view.state.params, batch.inputs, batch.labels
-    ).mean(1)
+
+    def measure() -> Tensor:
+        params = view.state.params
+        return own_scores(score, view.model, params, batch.inputs, batch.labels).mean(1)
+
+    key = ("own score", name, view.cached_as, rows)
+    return view.cache.get(key, measure, common=view.cached_as != "after").clone()
 
 
 def _metric(view: EvaluationView, rows: SetName, metric: str) -> Tensor:

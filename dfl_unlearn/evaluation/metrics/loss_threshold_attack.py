@@ -65,5 +65,5 @@ def _negative_losses(
 ) -> Iterator[NDArray[np.float64]]:
     """Yield the negative losses of both sides, cached across attacks."""
     for side, batch in enumerate(sides):
-        key = ("losses", view.world, matched, side)
+        key = ("losses", view.cached_as, matched, side)
         yield -view.cache.get(key, partial(view.losses, batch)).numpy()

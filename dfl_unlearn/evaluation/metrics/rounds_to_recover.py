@@ -31,6 +31,11 @@ def rounds_to_recover(view: EvaluationView) -> Tensor:
             "empty request or stored without a curve; call unlearn again"
         )
     view.test_rows(forgotten=False)
-    goal = RecoveryProbe(outcome.run, outcome.request).test_accuracy(retrained.params)
+
+    def retrained_accuracy() -> Tensor:
+        probe = RecoveryProbe(outcome.run, outcome.request)
+        return torch.tensor(probe.test_accuracy(retrained.params), dtype=torch.float64)
+
+    goal = float(view.cache.get(("recovery goal",), retrained_accuracy, common=True))
     reached = curve.rounds[curve.test_accuracy >= goal]
     return torch.tensor(reached[0] if len(reached) else math.nan, dtype=torch.float64)

@@ -41,6 +41,7 @@ from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
 )
+from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.tuned_settings import tuning_seed_note
 
@@ -146,10 +147,7 @@ def comparison_tables(
         name: Column.of(name, info_of(metrics.get(name)).unit)
         for name in (TRIGGER, CLASS, *scores, *view.shown_metrics)
     }
-    tables = view.measured(tuple(columns))
-    if more := tuple(name for name in also if name not in columns):
-        pairs = zip(tables, view.measured(more), strict=True)
-        tables = tuple(map(ResultsTable.concat, pairs))
+    tables = view.measured((*columns, *also))
     groups: dict[ForgetRequest, list[_Measured]] = {}
     for name, outcome, table in zip(view.methods, view.outcomes, tables, strict=True):
         scores_of = network_scores(table, {*columns, *also})
@@ -239,7 +237,7 @@ def _build_table(
                 protocol_dependence_note(m, {r.row.method: r.scores for r in results})
                 for m in sorted(dependent)
             ),
-            *dict.fromkeys(_table_notes(run, reference_rows, results)),
+            *dict.fromkeys(_table_notes(view, reference_rows, results)),
         ),
     )
 
@@ -265,9 +263,9 @@ def _protocol_row(name: str, outcome: Outcome, scores: Mapping[str, float]) -> R
 
 
 def _table_notes(
-    run: TrainedRun, reference_rows: Sequence[Row], results: Sequence[_Measured]
+    view: ResultsView, reference_rows: Sequence[Row], results: Sequence[_Measured]
 ) -> Iterator[str]:
-    tried = [result.row for result in results]
+    run, tried = view.run, [result.row for result in results]
     for row in tried:
         if row.outcome and row.outcome.preparation:
             spent = cost_scores(row.outcome.preparation).values()
@@ -277,7 +275,7 @@ def _table_notes(
                 f"counted in its row: {gradients} gradients, {sent}, {seconds} of "
                 "simulated time."
             )
-    if sign := convergence_warning(run) or _describe_beating_baselines(
+    if sign := view.convergence_warning or _describe_beating_baselines(
         run, reference_rows, tried
     ):
         yield _unconverged_note(sign)
@@ -285,6 +283,9 @@ def _table_notes(
         yield _uninformative_forget_accuracy_note(run, reference_rows[0].scores)
     for row, _, table in results:
         assert row.outcome is not None
+        for note in row.outcome.notes:
+            if note.startswith(LOST_ACCURACY):
+                yield f"{row.method} {note}."
         if note := outcome_forgetting_note(row.method, row.outcome, table):
             yield note
         if note := tuning_seed_note(row.outcome.protocol, run.config.seed):

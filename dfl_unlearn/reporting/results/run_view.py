@@ -13,8 +13,9 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.training.convergence_warnings import convergence_warning
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
+from dfl_unlearn.evaluation.evaluate_outcome import SharedEvaluation
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable, World
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
@@ -212,7 +213,7 @@ class ResultsView:
         """The metric rows of each outcome."""
         if self.given is not None:
             return self.given
-        return tuple(evaluate_outcomes(self.outcomes))
+        return self._evaluation.tables()
 
     def measured(self, metrics: tuple[str, ...]) -> tuple[ResultsTable, ...]:
         """Return each outcome's rows for some metrics, without computing the rest.
@@ -225,15 +226,16 @@ class ResultsView:
         """
         if self.given is not None:
             return self.given
-        if metrics not in self._metrics_cache:
-            self._metrics_cache[metrics] = tuple(
-                evaluate_outcomes(self.outcomes, (), optional=metrics)
-            )
-        return self._metrics_cache[metrics]
+        return self._evaluation.tables(metrics)
 
     @cached_property
-    def _metrics_cache(self) -> dict[tuple[str, ...], tuple[ResultsTable, ...]]:
-        return {}
+    def _evaluation(self) -> SharedEvaluation:
+        return SharedEvaluation(self.outcomes)
+
+    @cached_property
+    def convergence_warning(self) -> str:
+        """The evidence that training had not converged, or ""."""
+        return convergence_warning(self.run)
 
     @cached_property
     def table(self) -> ResultsTable:

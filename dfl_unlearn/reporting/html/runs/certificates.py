@@ -28,6 +28,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     certificate_status,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     pre_request_training_rounds,
 )
@@ -186,8 +187,9 @@ def _certificate_block(label: str, outcome: Outcome) -> Html:
                 frozenset({3, 4, 5, 6, 7, 8}),
             )
         )
-    if outcome.notes:
-        parts.append(h.bullet_list(outcome.notes))
+    # The comparison shows lost accuracy, which no certificate is about.
+    if notes := [note for note in outcome.notes if not note.startswith(LOST_ACCURACY)]:
+        parts.append(h.bullet_list(notes))
     body = h.join(*parts)
     return h.collapsible(
         summary, body, glossary.glossary_for(body), class_=f"claim {status}"
