@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from scipy import optimize
 
 from dfl_unlearn import ForgetRequest, PeerData, evaluate, simulate, unlearn
 from dfl_unlearn.evaluation.attack_cache import AttackCache, fitted_attacks
@@ -57,11 +58,9 @@ def outcomes():
 
 @pytest.mark.long
 def test_equal_peers_and_shared_models_are_fitted_once(outcomes, monkeypatch):
-    from sklearn.linear_model import LogisticRegression
-
-    fit, fits = LogisticRegression.fit, []
+    fit, fits = optimize.minimize, []
     monkeypatch.setattr(
-        LogisticRegression, "fit", lambda *a, **k: fits.append(1) or fit(*a, **k)
+        optimize, "minimize", lambda *a, **k: fits.append(1) or fit(*a, **k)
     )
     fitted_attacks.clear()
     evaluate(outcomes[0], "mia-entropy")

@@ -15,7 +15,7 @@ is unlearned, the test samples are those of the other classes (as in Dt).
 import warnings
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 import torch
@@ -54,6 +54,7 @@ REPEATS = 2
 """Cross-validation repeats; ``logistic_attack_auc`` defaults to the paper's 10."""
 UNDERSAMPLINGS = 5
 """Non-member subsamples; ``logistic_attack_auc`` defaults to the paper's 100."""
+_STOP = {"maxiter": 100, "maxls": 50, "gtol": 1e-4, "ftol": 2.0**-46}
 
 
 @metrics.register("mia-entropy")
@@ -67,15 +68,10 @@ def mia_entropy(view: EvaluationView) -> Tensor:
     """
     view.check_task("mia-entropy", classes=True, one_label=True)
 
-    def classifier() -> Any:
-        from sklearn.linear_model import LogisticRegression
-
-        return LogisticRegression()
-
     def feature(logits: Floats, labels: NDArray[np.int64]) -> Floats:
         return entropy(softmax(logits))[:, None]
 
-    return _predicted_member_fraction(view, classifier, feature, equal=False)
+    return _predicted_member_fraction(view, _logistic_attack, feature, equal=False)
 
 
 @metrics.register("mia-confidence")
@@ -100,11 +96,6 @@ def svm_nonmember_fraction(view: EvaluationView, key: Key = "confidence") -> Ten
     view.check_task("mia-confidence", classes=True, one_label=True)
     validate.one_of(KEYS, key=key)
 
-    def classifier() -> Any:
-        from sklearn.svm import SVC
-
-        return SVC(C=3, gamma="auto", kernel="rbf")
-
     def feature(logits: Floats, labels: NDArray[np.int64]) -> Floats:
         p = softmax(logits)
         if key == "probability":
@@ -118,7 +109,7 @@ def svm_nonmember_fraction(view: EvaluationView, key: Key = "confidence") -> Ten
         confidence: Floats = np.take_along_axis(p, labels[:, None], axis=1)
         return confidence
 
-    return 1 - _predicted_member_fraction(view, classifier, feature, equal=True)
+    return 1 - _predicted_member_fraction(view, _svm_attack, feature, equal=True)
 
 
 @metrics.register("mia-population-auc")
@@ -248,9 +239,49 @@ def _logistic_attack_auc_per_peer(
     return torch.tensor(areas, dtype=torch.float64)
 
 
+def _logistic_attack(members: Floats, others: Floats, queried: Floats) -> float:
+    """Return the fraction of queries that a balanced logistic regression calls members.
+
+    Objective and stopping rule are those of scikit-learn's default, whose import takes
+    longer than all fits of a comparison.
+    """
+    from scipy.optimize import minimize
+    from scipy.special import expit
+
+    sizes = np.array([len(members), len(others)])
+    signs, weights = np.repeat([1, -1], sizes), np.repeat(0.5 / sizes, sizes)
+    features = np.column_stack([np.concatenate([members, others]), np.ones(len(signs))])
+    l2 = np.append(np.ones(members.shape[1]), 0) / len(signs)  # C = 1, free intercept
+
+    def loss_and_gradient(theta: Floats) -> tuple[float, Floats]:
+        margins = signs * (features @ theta)
+        loss = float(weights @ np.logaddexp(0, -margins) + l2 @ theta**2 / 2)
+        return loss, l2 * theta - (weights * signs * expit(-margins)) @ features
+
+    if not (np.isfinite(features).all() and np.isfinite(queried).all()):
+        return np.nan
+    theta = minimize(
+        loss_and_gradient, np.zeros(len(l2)), method="L-BFGS-B", jac=True, options=_STOP
+    ).x
+    return float((queried @ theta[:-1] + theta[-1] > 0).mean())
+
+
+def _svm_attack(members: Floats, others: Floats, queried: Floats) -> float:
+    """Return the fraction of queries that an SVM calls members."""
+    from sklearn import config_context
+    from sklearn.svm import SVC
+
+    labels = np.repeat([1, 0], [len(members), len(others)])
+    classifier = SVC(C=3, gamma="auto", kernel="rbf")
+    with warnings.catch_warnings(), config_context(skip_parameter_validation=True):
+        warnings.simplefilter("ignore")  # constant features do not converge
+        classifier.fit(np.concatenate([members, others]), labels)
+    return float(classifier.predict(queried).mean())
+
+
 def _predicted_member_fraction(
     view: EvaluationView,
-    classifier: Callable[[], Any],
+    attack: Callable[[Floats, Floats, Floats], float],
     feature: Callable[[Floats, NDArray[np.int64]], Floats],
     *,
     equal: bool,
@@ -258,32 +289,18 @@ def _predicted_member_fraction(
     """Return, per peer, the fraction of the forget set that an attack calls members.
 
     The attack is fitted to retain samples against test samples. With ``equal`` there
-    are at most as many of the former; otherwise both sides have the same total weight.
+    are at most as many of the former.
     """
-    from sklearn import config_context
-
     outside = subsample_evenly(view.test_rows(forgotten=False))
     inside = subsample_evenly(view.rows("retain"))
     if equal:
         inside = subsample_evenly(inside, len(outside))
     forgotten = view.rows("forget")
-    labels = np.repeat([1, 0], [len(inside), len(outside)])
-    # As class_weight="balanced", whose checks take a third of the time of a fit.
-    weights = None if equal else (len(labels) / (2 * np.bincount(labels)))[labels]
-
-    def fit(members: Floats, others: Floats, queried: Floats) -> float:
-        with warnings.catch_warnings(), config_context(skip_parameter_validation=True):
-            warnings.simplefilter("ignore")  # constant features do not converge
-            fitted = classifier().fit(
-                np.concatenate([members, others]), labels, sample_weight=weights
-            )
-        return float(fitted.predict(queried).mean())
-
-    attack, shares = f"{classifier.__qualname__} {equal}", []
+    shares = []
     for peer in range(view.n):
         x = [
             feature(view.logits(batch, peer), batch.labels.numpy())
             for batch in (inside, outside, forgotten)
         ]
-        shares.append(float(fitted_attacks.get(attack, fit, *x)))
+        shares.append(float(fitted_attacks.get(attack.__name__, attack, *x)))
     return torch.tensor(shares, dtype=torch.float64)
