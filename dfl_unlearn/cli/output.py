@@ -88,8 +88,8 @@ def logs_to_stderr() -> Iterator[None]:
 
 def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
     """Print an outcome's comparison table, notes and certificate."""
+    from dfl_unlearn.reporting.results.protocol_comparison import TABLE_NOTES
     from dfl_unlearn.reporting.terminal import comparison_lines
-    from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 
     if common.as_json:
         return
@@ -100,7 +100,7 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
     else:
         print_paragraph(comparison_lines([outcome], [table]))
     for note in outcome.notes:
-        if not note.startswith(LOST_ACCURACY):  # the table has shown it
+        if not note.startswith(TABLE_NOTES):  # the table has shown it
             print_prose(f"  {note}")
     print_info("")
     if outcome.certificate is None:

@@ -43,9 +43,12 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
 )
 from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.protocols.rr_du.token_updates import ROUTE_NOTE
 from dfl_unlearn.unlearning.tuned_settings import tuning_seed_note
 
 UNCONVERGED = "Training had not converged"
+TABLE_NOTES = (LOST_ACCURACY, ROUTE_NOTE)
+"""The first words of those notes of an outcome that stand below the table."""
 PREPARATION = "also needs precomputation"
 MOST_NAMED = 5
 """Maximum number of protocols that a headline names; beyond it, a range is given."""
@@ -286,6 +289,8 @@ def _table_notes(
         for note in row.outcome.notes:
             if note.startswith(LOST_ACCURACY):
                 yield f"{row.method} {note}."
+            elif note.startswith(ROUTE_NOTE):
+                yield f"{row.method}: {note}."
         if note := outcome_forgetting_note(row.method, row.outcome, table):
             yield note
         if note := tuning_seed_note(row.outcome.protocol, run.config.seed):

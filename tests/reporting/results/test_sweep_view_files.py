@@ -89,7 +89,9 @@ def test_a_folder_without_a_sweep_is_named(tmp_path):
 
 def test_another_format_is_refused(root):
     change(root, format=4)
-    with pytest.raises(UnsupportedFormatError, match="have the format 1, 2 or 3, got 4"):
+    with pytest.raises(
+        UnsupportedFormatError, match="have the format 1, 2 or 3, got 4"
+    ):
         SweepView.open(root)
 
 

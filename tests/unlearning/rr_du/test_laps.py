@@ -15,6 +15,7 @@ from dfl_unlearn import (
     PeerData,
     RrDu,
     SimulationConfig,
+    compare,
     simulate,
     unlearn,
     write_report,
@@ -121,7 +122,8 @@ def test_a_note_counts_the_missed_peers_and_its_remedy_works(protocol, tmp_path)
     assert default.cost.computing_peers == 60
     assert "no step" not in notes_of(default)
     write_report(default, tmp_path / "report.html")
-    assert "took laps" in (tmp_path / "report.html").read_text()
+    assert (tmp_path / "report.html").read_text().count("took laps") == 1
+    assert "the token took no step" in str(compare(run, REQUEST, [protocol(hops=40)]))
 
 
 @pytest.mark.long

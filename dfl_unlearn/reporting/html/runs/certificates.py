@@ -27,8 +27,8 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     CLAIM_WORDS,
     certificate_status,
 )
+from dfl_unlearn.reporting.results.protocol_comparison import TABLE_NOTES
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     pre_request_training_rounds,
 )
@@ -187,8 +187,7 @@ def _certificate_block(label: str, outcome: Outcome) -> Html:
                 frozenset({3, 4, 5, 6, 7, 8}),
             )
         )
-    # The comparison shows lost accuracy, which no certificate is about.
-    if notes := [note for note in outcome.notes if not note.startswith(LOST_ACCURACY)]:
+    if notes := [note for note in outcome.notes if not note.startswith(TABLE_NOTES)]:
         parts.append(h.bullet_list(notes))
     body = h.join(*parts)
     return h.collapsible(

@@ -27,6 +27,8 @@ from dfl_unlearn.unlearning.protocols.rr_du.step_rules import row_norms, scale_r
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 
+ROUTE_NOTE = "the token took"
+"""The first words of a note on laps or missed peers."""
 Watch = Callable[[int, Tensor], None]
 
 
@@ -151,7 +153,7 @@ class Token:
         route, members = self.route, len(self._run.topology.members)
         if route.laps:
             yield (
-                "the token took laps, with one step per peer and lap, since a random "
+                f"{ROUTE_NOTE} laps, with one step per peer and lap, since a random "
                 f"walk would not cover the {members:,} peers within its budget (set "
                 "hops for a random walk)"
             )
@@ -159,7 +161,7 @@ class Token:
         if missed and not uses_algorithms_of_0_3():
             reachable = "" if route.faulty is None else " that the faults let it reach"
             yield (
-                f"the token took no step at {missed:,} of {members:,} peers, so the "
+                f"{ROUTE_NOTE} no step at {missed:,} of {members:,} peers, so the "
                 "model may fit their data poorly; with the protocol's default settings "
                 f"it visits every peer{reachable}"
             )
