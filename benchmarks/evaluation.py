@@ -140,9 +140,13 @@ def comparison_seconds(checkout: Path) -> float:
 
 
 def comparison(other: Path, repeats: int) -> None:
-    """Print the median CPU time of both versions, which take turns."""
+    """Print the median CPU time of both versions, which share one core."""
+    # Running at the same time, both meet the same changes in the processor's speed.
+    if hasattr(os, "sched_setaffinity"):
+        os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     checkouts = Path(__file__).resolve().parents[1], other.resolve()
-    seconds = [list(map(comparison_seconds, checkouts)) for _ in range(repeats)]
+    with ThreadPoolExecutor(2) as pool:
+        seconds = [[*pool.map(comparison_seconds, checkouts)] for _ in range(repeats)]
     ours, theirs = np.median(seconds, axis=0)
     print(
         f"print(compare(...)), CPU time, median of {repeats}: {ours:.1f} s, other "

@@ -4,9 +4,11 @@ Prints the tables of ``docs/newton.md``. Seconds are CPU time.
 
     python benchmarks/newton.py [--only PART] [--fashion-mnist FILE] [--peers N ...]
 
-``accuracy`` and ``speed`` need MNIST in ``DFL_UNLEARN_DATA``. ``accuracy`` includes
-Fashion-MNIST if given a file in the format of the dataset ``arrays``. ``speed`` and
-``gradient`` print ratios of CPU time on one thread, each the median of three.
+``accuracy``, ``speed``, ``softmax``, ``many-peers`` and ``memory`` (Linux only) need
+MNIST in ``DFL_UNLEARN_DATA``. ``accuracy`` includes Fashion-MNIST if given a file in
+the format of the dataset ``arrays``. ``many-peers`` includes MNIST's 539 writers if
+``--writers`` names a CSV file with the ``writer`` of each training image. Ratios are of
+CPU time on one thread, each the median of three.
 """
 
 import argparse
@@ -24,6 +26,7 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "experiments" / "reproduce"))
 
 import networkx as nx
 import numpy as np
+import pandas as pd
 import torch
 from fewer_rows import fewer_rows
 from torch import nn
@@ -32,6 +35,7 @@ from dfl_unlearn import (
     ForgetRequest,
     LocalSteps,
     NewtonFisher,
+    Outcome,
     PeerData,
     SimulationConfig,
     converging,
@@ -46,6 +50,7 @@ from dfl_unlearn.rng import RngTree
 
 TRIGGER = Trigger(size=2)
 CLASS = 6
+UNUSED_SEED = 20  # had no part in tuning
 REQUESTS = {
     "samples": ForgetRequest.samples(peer=3, fraction=0.2),
     "peer": ForgetRequest.whole_peer(3),
@@ -147,7 +152,7 @@ def against_retraining(run, kind: str) -> tuple[float, float, bool]:
         )
         for o in outcomes
     )
-    return ours, theirs, "note_steps" in outcomes[0].info
+    return ours, theirs, any("lost accuracy" in note for note in outcomes[0].notes)
 
 
 def accuracy(fashion: str | None) -> None:
@@ -182,17 +187,27 @@ def accuracy(fashion: str | None) -> None:
         )
 
 
+def describe_cost(outcome: Outcome) -> str:
+    cost, run = outcome.cost, outcome.run
+    return (
+        f"{cost.gradient_evaluations / len(run.data.store):6.1f} passes"
+        f"{cost.payload_bytes / 1e6:9.1f} MB{cost.simulated_seconds:7.1f} simulated s  "
+        f"{scores(run, outcome.state)}"
+    )
+
+
 def print_ratios(title: str, calls: dict[str, Callable[[], object]]) -> None:
     """Time the calls in turn, three times; print their ratios to the first."""
-    seconds = np.empty((3, len(calls)))
-    for repeat, (k, call) in product(range(3), enumerate(calls.values())):
+    seconds, costs = np.empty((3, len(calls))), {}
+    for repeat, (k, name) in product(range(3), enumerate(calls)):
         began = time.process_time()
-        call()
+        result = calls[name]()
         seconds[repeat, k] = time.process_time() - began
+        costs[name] = describe_cost(result) if isinstance(result, Outcome) else ""
     print(title)
     ratios = np.median(seconds / seconds[:, :1], axis=0)
     for name, taken, ratio in zip(calls, np.median(seconds, 0), ratios, strict=True):
-        print(f"  {name:<15}{taken:6.2f} s{ratio:6.2f}", flush=True)
+        print(f"  {name:<15}{taken:6.2f} s{ratio:7.3f}{costs[name]}", flush=True)
 
 
 def speed(sizes: list[int]) -> None:
@@ -206,6 +221,64 @@ def speed(sizes: list[int]) -> None:
                 for name in ("retrain", "newton-fisher", "rr-du")
             },
         )
+
+
+def softmax() -> None:
+    """Time the certified correction on all of MNIST, with non-IID peers."""
+    requests = {"ten samples": ForgetRequest.samples(3, range(10))}
+    requests["one peer"] = REQUESTS["peer"]
+    for peers, alpha in ((16, 0.3), (100, 0.1)):
+        data = PeerData.load("mnist", peers, "dirichlet", alpha=alpha, seed=UNUSED_SEED)
+        run = simulate("torus", data, "logistic", seed=UNUSED_SEED)
+        for title, request in requests.items():
+            print_ratios(
+                f"softmax on MNIST, torus of {peers} peers, {title} forgotten",
+                {
+                    name: partial(unlearn, run, request, name)
+                    for name in ("retrain", "newton-fisher", "fast-retrain")
+                },
+            )
+
+
+def briefly_trained(topology: str, peers: int, **partition):
+    """Train softmax regression for 20 rounds on all of MNIST at 7 x 7 pixels."""
+    full = PeerData.load("mnist", peers, **partition)
+    train, test = (
+        nn.functional.avg_pool2d(part.inputs.float(), 4).round().byte()
+        for part in (full.store, full.test)
+    )
+    parts = [(train[r], full.store.labels[r]) for r in map(full.rows, range(peers))]
+    data = PeerData.from_tensors(parts, (test, full.test.labels))
+    return simulate(topology, data, "logistic", rounds=20, seed=UNUSED_SEED)
+
+
+def many_peers(writers: str | None) -> None:
+    """Time the token where a short retraining is hardest to beat."""
+    runs = {"ring of 1,000 peers": briefly_trained("ring", 1000)}
+    if writers is not None:
+        lists = list(pd.read_csv(writers).groupby("writer").indices.values())
+        runs[f"expander of {len(lists)} writers"] = briefly_trained(
+            "random-regular", len(lists), partition="lists", lists=lists
+        )
+    for title, run in runs.items():
+        names = ("retrain", "rr-du")
+        print_ratios(
+            title, {x: partial(unlearn, run, REQUESTS["peer"], x) for x in names}
+        )
+
+
+def memory() -> None:
+    """Print the peak memory that ``one-shot-newton`` adds, with its preparation."""
+
+    def peak_gb() -> float:
+        status = Path("/proc/self/status").read_text()
+        return int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e9
+
+    run = briefly_trained("ring", 1000)
+    Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+    before = peak_gb()
+    unlearn(run, REQUESTS["peer"], "one-shot-newton")
+    print(f"one-shot-newton on 1,000 peers adds {peak_gb() - before:.2f} GB")
 
 
 def gradient() -> None:
@@ -233,9 +306,9 @@ def gradient() -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "--only", choices=("convex", "networks", "accuracy", "speed", "gradient")
-    )
+    on_mnist = ("accuracy", "speed", "softmax", "many-peers", "memory")
+    parser.add_argument("--only", choices=("convex", "networks", "gradient", *on_mnist))
+    parser.add_argument("--writers", metavar="FILE")
     parser.add_argument("--peers", type=int, nargs="+", default=[10, 100])
     parser.add_argument("--fashion-mnist", metavar="FILE")
     asked = parser.parse_args()
@@ -244,6 +317,9 @@ def main() -> None:
         "networks": networks,
         "accuracy": partial(accuracy, asked.fashion_mnist),
         "speed": partial(speed, asked.peers),
+        "softmax": softmax,
+        "many-peers": partial(many_peers, asked.writers),
+        "memory": memory,
         "gradient": gradient,
     }
     for name in [asked.only] if asked.only else parts:
