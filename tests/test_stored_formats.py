@@ -186,7 +186,7 @@ def test_a_sweep_begun_at_the_last_rate_is_continued_at_it(tmp_path, as_object):
     for seeds in ([0, 1], [0, 1, 2]):
         run_sweep(sweep(seeds), old)
         plan = json.loads((old / "sweep.json").read_text())
-        assert (plan["format"], plan["earlier_defaults"]) == (2, True)
+        assert (plan["format"], plan["earlier_defaults"]) == (3, True)
     assert rates(old) == ["last"] * 3
     for seeds in ([0], [0, 1]):
         run_sweep(sweep(seeds), new)
