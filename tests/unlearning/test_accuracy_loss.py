@@ -24,7 +24,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.cli.output import print_outcome
+from dfl_unlearn.cli.output import CommonOptions, print_outcome
 from dfl_unlearn.data.subsampled_test_set import subsample_test_set
 from dfl_unlearn.engine.scoring.inference import Predictor
 from dfl_unlearn.models.curvature import natural_gradient_refit
@@ -258,7 +258,11 @@ def test_an_outcome_held_for_review_reports_its_loss_once(ending_in):
 
 
 @pytest.mark.long
-def test_tables_reports_and_commands_show_the_note_once(non_iid, capsys, tmp_path):
+def test_tables_reports_and_commands_show_the_note_once(
+    non_iid, capsys, tmp_path, monkeypatch
+):
+    # An earlier test's command may have left --quiet set.
+    monkeypatch.setattr("dfl_unlearn.cli.output.common", CommonOptions())
     result = compare(non_iid, REQUEST, ["newton-fisher", "retrain"])
     (note,) = loss_notes(result["newton-fisher"])
     print_outcome(result["newton-fisher"], result.tables[0])
