@@ -216,7 +216,7 @@ class _LossCheck:
     @property
     def _mean(self) -> str:
         scored, members = len(self._probe.peers), len(self._outcome.topology.members)
-        which = "the" if scored == members else f"{scored} of the {members:,}"
+        which = "the" if scored == members else f"the {scored} sampled"
         return f"{which} peers' mean"
 
     def _format(self, drop: _Drop) -> str:
