@@ -106,7 +106,8 @@ def bound_kind_within_cap(
         return "none"
     if near:
         dtype = variant.rounded_dtype(run)
-        remedy = "Rescale the targets" if dtype.itemsize == 8 else "Train in float64"
+        shrink = "Raise l2" if run.data.num_classes else "Scale the targets down"
+        remedy = shrink if dtype.itemsize == 8 else "Train in float64"
         problem = (
             "must be at least 100 times the error of rounding the released model to "
             f"{dtype}, got {protocol.residual_cap:g}; nothing was sent. {remedy}"
