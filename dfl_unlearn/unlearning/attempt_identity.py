@@ -20,14 +20,13 @@ from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.personal_state import UNNOISED
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.models.curvature.subsampled_newton import is_worth_subsampling
 from dfl_unlearn.models.linearized_model import LinearizedModel
 from dfl_unlearn.simulation.folder.config_and_request_json import config_to_dict
 from dfl_unlearn.topology.time_varying.explicit_sequence import to_listed_schedule
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 from dfl_unlearn.unlearning.declared_reads import visible_to
 from dfl_unlearn.unlearning.protocol_json import form_of
+from dfl_unlearn.unlearning.protocols.newton.correction_solvers import subsamples
 from dfl_unlearn.unlearning.support import support_of
 
 
@@ -118,8 +117,8 @@ def _other_events(run: TrainedRun, protocol: UnlearningProtocol) -> list[Any]:
 def _changed_solver(run: TrainedRun, protocol: UnlearningProtocol) -> list[str]:
     """Name a solver that may give another value than version 0.3.0 released."""
     solves = unlearners.name_of(protocol) in ("newton-fisher", "one-shot-newton")
-    large = is_worth_subsampling(run.model, len(run.data.store))
-    return ["subsampled"] if solves and large and not uses_algorithms_of_0_3() else []
+    large = subsamples(run.model, len(run.data.store))
+    return ["subsampled"] if solves and large else []
 
 
 def _describe_input_transforms(run: TrainedRun) -> list[Any]:
