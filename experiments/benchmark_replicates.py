@@ -8,6 +8,7 @@ import time
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -124,6 +125,15 @@ def replicate(
             "claim": outcome.certificate.status if outcome.certificate else "none",
         }
     yield from refusals
+
+
+@cache
+def warm_up(protocols: tuple[str, ...]) -> None:
+    """Run the protocols on digits, so that no measured time includes an import."""
+    scenario = Scenario(
+        data="digits", peers=5, rounds=4, model="mlp", topology="ring", request="class"
+    )
+    list(replicate(scenario, {(DEFAULTS, name): name for name in protocols}, seed=0))
 
 
 def timed(

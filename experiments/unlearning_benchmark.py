@@ -38,7 +38,14 @@ from typing import Any
 
 import pandas as pd
 import torch
-from benchmark_replicates import DEFAULTS, SETTING, Scenario, averaged, replicate
+from benchmark_replicates import (
+    DEFAULTS,
+    SETTING,
+    Scenario,
+    averaged,
+    replicate,
+    warm_up,
+)
 from settings import check_names, choose, folder_of, kept_lines, side_by_side
 
 from dfl_unlearn import (
@@ -220,9 +227,14 @@ def cached_replicate(
 ) -> list[dict[str, Any]]:
     """Return the rows of one scenario and seed, which are computed once."""
     scenario, tried, seed = task
+
+    def rows(*_: Any, **__: Any) -> Iterator[dict[str, Any]]:
+        warm_up(settings.protocols)
+        return replicate(scenario, tried, seed)
+
     return kept_lines(
         __file__,
-        lambda *_, **__: replicate(scenario, tried, seed),
+        rows,
         replace(settings, jobs=1),
         **{name: getattr(scenario, name) for name in SETTING},
         seed=seed,
