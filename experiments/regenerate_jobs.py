@@ -74,6 +74,7 @@ TWO_SEEDS = overrides(seeds=[0, 1])  # for columns with a standard deviation
 # The boundary methods need a class, and the attack success rate needs a backdoor.
 TWO_FORGET_SETS = overrides(settings=["class", "backdoor"])
 PRETRAINED = ("model", "revision", "answer_tokens")
+UNSUPPORTED = ("UnsupportedRequestError:", "UnsupportedModelError:")
 JOBS = (
     job(
         "audit_grid",
@@ -195,6 +196,16 @@ JOBS = (
         whole=("arms", "nominal_epsilons"),
     ),
     job(
+        "reproduce_lamri2026_cifar10",
+        "table.csv",
+        "tuning=tuning.csv",
+        "summary.md",
+        script="reproduce/lamri2026.py",
+        calls=(("dataset=cifar10",),),
+        small=overrides(rounds=100),
+        whole=("arms", "nominal_epsilons", "rate_factors"),
+    ),
+    job(
         "reproduce_wu2026",
         "removal=removal.csv",
         "slopes=slopes.csv",
@@ -227,9 +238,19 @@ JOBS = (
         "unlearning_benchmark.csv",
         "unlearning_benchmark.png",
         "summary=unlearning_benchmark_summary.md",
-        expected_errors=("UnsupportedRequestError:", "UnsupportedModelError:"),
+        expected_errors=UNSUPPORTED,
         small=overrides(seeds=[1, 2], rounds=20),
         whole=("models", "requests", "protocols"),
+    ),
+    job(
+        "unlearning_benchmark_mnist",
+        "means.csv",
+        "seeds=seeds.csv",
+        script="unlearning_benchmark.py",
+        calls=(("data=mnist",),),
+        expected_errors=UNSUPPORTED,
+        small=overrides(seeds=[1, 2], rounds=20, peers=7),
+        whole=("models", "topologies", "requests", "protocols"),
     ),
     job(
         "vlm_siu",
