@@ -248,7 +248,8 @@ JOBS = (
         "seeds=seeds.csv",
         script="unlearning_benchmark.py",
         calls=(("data=mnist",),),
-        expected_errors=UNSUPPORTED,
+        # Softmax regression has no hidden representation for ManiF-SMC.
+        expected_errors=(*UNSUPPORTED, "MissingInputError: model: must have features"),
         small=overrides(seeds=[1, 2], rounds=20, peers=7),
         whole=("models", "topologies", "requests", "protocols"),
     ),
