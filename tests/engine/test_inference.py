@@ -18,6 +18,7 @@ from dfl_unlearn import (
     unlearn,
     zoo,
 )
+from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.kernels import selection
 from dfl_unlearn.engine.scoring import inference, per_sample_scores
@@ -214,6 +215,16 @@ def test_a_comparison_reuses_the_final_logits_of_training_without_changing_them(
     table = evaluate(result["retrain"], names, "before").filter(peer=-1)
     assert [row["value"] for row in table.rows] == frame.loc["before", names].tolist()
     assert max(predicted.values()) == 2
+
+
+def test_the_logits_of_training_and_retraining_both_fit_at_the_size_of_mnist():
+    model = zoo.build("logistic", input_shape=(2,), num_classes=10)
+    test = TensorBatch(torch.zeros(10_000, 2), torch.arange(10_000) % 10)
+    trained = torch.zeros(100, model.size)
+    for params in (trained, trained + 1):
+        per_sample_scores.remember_accuracy(model, params, test, 10)
+    logits = per_sample_scores.remembered_evaluation(model, trained, test, 10).logits
+    assert sum(block.shape[1] for block in logits.values()) == 10_000
 
 
 def test_only_the_latest_logits_of_training_stay_in_memory(monkeypatch):

@@ -34,7 +34,9 @@ class Remembered(NamedTuple):
 
 
 _MOST_REMEMBERED = 16
-_LOGIT_BYTES = 2**26  # of all remembered evaluations of a model; the latest stay
+# Of all remembered evaluations of a model; the latest stay. A comparison reads two, of
+# training and retraining, and each takes 40 MB for 100 peers on MNIST.
+_LOGIT_BYTES = 2**27
 _REMEMBERED: WeakKeyDictionary[FlatModel, dict[bytes, Remembered]] = WeakKeyDictionary()
 
 
