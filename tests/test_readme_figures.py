@@ -10,9 +10,29 @@ from tests.test_docs import blocks, table_rows
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
+RESULTS = ROOT / "docs" / "results.md"
 EXPECTED = ROOT / "experiments" / "expected"
 TABLE = EXPECTED / "certified_images.csv"
 CLASSIFIERS = {"least squares": "ridge ", "softmax": ""}
+# The words of the MNIST tables, and what they select in the committed table.
+REFERENCES = {"no unlearning": "before", "noise floor": "retrain (noise floor)"}
+SELECTORS = {
+    "softmax": ("model", "logistic"),
+    "MLP": ("model", "mlp"),
+    "graph": ("topology", "random-regular"),
+    "server": ("topology", "server"),
+    "backdoor": ("request", "backdoor"),
+    "class": ("request", "class"),
+    "tuned": ("budget", "50"),
+    "defaults": ("budget", "defaults"),
+}
+METRICS = {
+    "gap": "gap",
+    "gradients": "cost",
+    "bytes": "bytes",
+    "simulated time": "simulated-time",
+    "CPU time": "cpu-time",
+}
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +61,7 @@ def rounds_to(value, figure):
 
 
 def test_the_table_of_pretrained_features_is_the_committed_table(means):
-    rows = table_rows(ROOT / "docs" / "results.md", "classifier")
+    rows = table_rows(RESULTS, "classifier")
     assert rows
     for row in rows:
         method, protocol = method_of(row), row.pop("protocol")
@@ -66,22 +86,60 @@ def test_the_table_of_pretrained_features_is_the_committed_table(means):
                 assert rounds_to(measured[column], figure), (method, column)
 
 
-def test_the_headline_gaps_are_those_of_the_tuned_benchmark():
-    table = pd.read_csv(EXPECTED / "unlearning_benchmark.csv")
-    table = table.query("request == 'backdoor' and budget == '20'")
-    gaps = table.set_index(["model", "method"])["gap"]
-    claims = table.fillna({"claim": "none"}).groupby("method")["claim"]
-    rows = table_rows(README, "gap, MLP")
-    assert len(rows) > 3
+@pytest.fixture(scope="module")
+def mnist():
+    return pd.read_csv(EXPECTED / "unlearning_benchmark_mnist.csv")
+
+
+def mnist_rows(mnist, label, words):
+    """The rows of a protocol in the settings that the words select."""
+    method = REFERENCES.get(label, label.strip("`"))
+    selected = dict(SELECTORS[word] for word in words if word in SELECTORS)
+    if label in REFERENCES or method == "retrain":
+        selected["budget"] = "defaults"
+    rows = mnist[(mnist["method"] == method) & (mnist["runs"] == 5)]
+    for column, value in selected.items():
+        rows = rows[rows[column] == value]
+    return rows
+
+
+@pytest.mark.parametrize(
+    ("page", "column", "setting"),
+    [
+        (README, "gap, MLP", "graph, backdoor, tuned"),
+        (RESULTS, "gap, softmax", "gap, softmax"),
+        (RESULTS, "gap, MLP", "gap, MLP"),
+        (RESULTS, "costs, softmax", "softmax, graph, backdoor"),
+        (RESULTS, "costs, MLP", "MLP, graph, backdoor"),
+    ],
+    ids=lambda value: getattr(value, "name", value),
+)
+def test_the_figures_and_ties_on_mnist_are_those_of_the_committed_table(
+    mnist, page, column, setting
+):
+    rows = table_rows(page, column)
+    assert len(rows) > 10
     for row in rows:
-        method = row["protocol"].strip("`").replace("no unlearning", "before")
-        assert rounds_to(100 * gaps["logistic", method], row["gap, softmax"]), method
-        assert rounds_to(100 * gaps["mlp", method], row["gap, MLP"]), method
-        stated = re.findall(
-            "exact|certified|conditional|heuristic|none", row["guarantee"]
-        )
-        issued = claims.get_group(method).str.removeprefix("certified_")
-        assert stated == list(dict.fromkeys(issued)), method
+        row.pop("guarantee", None)
+        (_, label), *cells = row.items()
+        for title, cell in cells:
+            words = f"{setting}, {title}".split(", ")
+            (metric,) = [METRICS[word] for word in words if word in METRICS]
+            measured = mnist_rows(mnist, label, words).dropna(subset=metric)
+            assert len(measured) == bool(cell), (label, title)
+            if cell:
+                value = 100 * measured[metric].item()
+                assert rounds_to(value, cell.strip("*")), (label, title)
+                is_best = metric == "gap" and measured["best-gap"].item()
+                assert cell.startswith("**") == is_best, (label, title)
+
+
+def test_the_headline_guarantees_are_those_that_were_issued(mnist):
+    for row in table_rows(README, "gap, MLP"):
+        rows = mnist_rows(mnist, row["protocol"], ["graph", "backdoor", "tuned"])
+        issued = rows["claim"].fillna("none").str.removeprefix("certified_")
+        statuses = "exact|certified|conditional|heuristic|none"
+        assert re.findall(statuses, row["guarantee"]) == list(issued.unique()), row
 
 
 def test_the_exact_headline_result_is_that_of_the_committed_table():
@@ -101,12 +159,11 @@ def test_the_exact_headline_result_is_that_of_the_committed_table():
     assert rounds_to(tested[tested["protocol"].isna()]["accuracy"].mean(), accuracy)
 
 
-def test_the_manual_has_every_row_of_the_tuned_benchmarks_summary():
+def test_the_manual_has_the_small_benchmarks_table_of_memorized_samples():
     summary = (EXPECTED / "unlearning_benchmark_summary.md").read_text()
-    tables = re.findall(r"(?m)(?:^\|.*\n)+", summary)
-    page = (ROOT / "docs" / "results.md").read_text()
-    assert len(tables) == 3
-    assert [table for table in tables if table not in page] == []
+    *_, table = re.findall(r"(?m)(?:^\|.*\n)+", summary)
+    assert "U-LiRA" in table
+    assert table in RESULTS.read_text()
 
 
 def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():
