@@ -104,27 +104,28 @@ def mnist_rows(mnist, label, words):
 
 
 @pytest.mark.parametrize(
-    ("page", "column", "setting"),
+    ("page", "column"),
     [
-        (README, "gap, MLP", "graph, backdoor, tuned"),
-        (RESULTS, "gap, softmax", "gap, softmax"),
-        (RESULTS, "gap, MLP", "gap, MLP"),
-        (RESULTS, "costs, softmax", "softmax, graph, backdoor"),
-        (RESULTS, "costs, MLP", "MLP, graph, backdoor"),
+        (README, "gap, MLP"),
+        (RESULTS, "softmax, tuned"),
+        (RESULTS, "MLP, tuned"),
+        (RESULTS, "softmax, defaults"),
+        (RESULTS, "MLP, defaults"),
     ],
     ids=lambda value: getattr(value, "name", value),
 )
 def test_the_figures_and_ties_on_mnist_are_those_of_the_committed_table(
-    mnist, page, column, setting
+    mnist, page, column
 ):
     rows = table_rows(page, column)
     assert len(rows) > 10
     for row in rows:
         row.pop("guarantee", None)
-        (_, label), *cells = row.items()
+        (setting, label), *cells = row.items()
         for title, cell in cells:
-            words = f"{setting}, {title}".split(", ")
-            (metric,) = [METRICS[word] for word in words if word in METRICS]
+            # Later words override earlier ones.
+            words = f"gap, graph, backdoor, tuned, {setting}, {title}".split(", ")
+            *_, metric = [METRICS[word] for word in words if word in METRICS]
             measured = mnist_rows(mnist, label, words).dropna(subset=metric)
             assert len(measured) == bool(cell), (label, title)
             if cell:
