@@ -24,7 +24,12 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.metrics import metrics as registered
 from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.run_unlearning import Refusal, try_protocols_on_requests
-from dfl_unlearn.reporting.results.comparison_rows import AGAINST_RETRAINING, Row
+from dfl_unlearn.reporting.results.comparison_rows import (
+    AGAINST_RETRAINING,
+    LOSS_ATTACK,
+    REFERENCE_ATTACK,
+    Row,
+)
 from dfl_unlearn.reporting.results.missing_results import (
     error_class,
     is_crash,
@@ -200,6 +205,9 @@ class ProtocolComparison(ExportableTable, ResultsView):
                 f"of {self.topology.n:,} peers; pass metrics='gap' to measure it."
             )
         table = comparison_tables(self, also=(*_LOSSES, *also))[0]
+        attacked = all(REFERENCE_ATTACK in row.scores for row in table.rows)
+        if also and (metrics is not None or not attacked):  # else it is not shown
+            table = comparison_tables(self, also=(*_LOSSES, *also, LOSS_ATTACK))[0]
         table = replace(table, notes=(*table.notes, *notes))
         missing = [
             Row(method=r.protocol, world="after", cells={}, runs=0, reason=_reason(r))

@@ -8,7 +8,8 @@ import torch
 from torch import nn
 
 import dfl_unlearn as dfl
-from dfl_unlearn.evaluation import lira
+from dfl_unlearn.evaluation import lira, nonmembers
+from dfl_unlearn.evaluation.metrics import loss_threshold_attack
 
 REQUEST = dfl.ForgetRequest.samples(1, range(20))
 METHOD = "u-lira-method"
@@ -59,6 +60,21 @@ def test_the_loss_attack_is_shown_only_when_named(run):
     assert "mia-reference-auc" not in result.to_frame()
     named = dfl.compare(run, REQUEST, "retrain", metrics="mia-loss-auc")
     assert "| MIA AUC | MIA AUC (ref.) |" in named.to_markdown()
+
+
+def test_printing_does_not_compute_the_attack_that_it_hides(run, monkeypatch):
+    attacked = []
+
+    def samples(view):
+        attacked.append(view.world)
+        return nonmembers.loss_attack_samples(view)
+
+    monkeypatch.setattr(loss_threshold_attack, "loss_attack_samples", samples)
+    result = dfl.compare(run, REQUEST, "retrain")
+    assert "| MIA AUC (ref.) |" in result.to_markdown()
+    assert not attacked
+    result.to_markdown(metrics=["mia-loss-auc"])
+    assert attacked
 
 
 @pytest.mark.long

@@ -35,7 +35,7 @@ FACTS = (
 )
 RECOVERY = "rounds-to-recover"
 LOSS_ATTACK, REFERENCE_ATTACK = "mia-loss-auc", "mia-reference-auc"
-AGAINST_RETRAINING = (LOSS_ATTACK, REFERENCE_ATTACK, "gap", RECOVERY)
+AGAINST_RETRAINING = (REFERENCE_ATTACK, "gap", RECOVERY)
 """The standard metrics that need a retrained reference."""
 REFERENCES: Mapping[World, str] = {"before": "before", "reference": "retrained"}
 """Names of the rows that are no protocol's."""
