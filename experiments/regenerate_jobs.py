@@ -196,6 +196,16 @@ JOBS = (
         whole=("arms", "nominal_epsilons"),
     ),
     job(
+        "reproduce_lamri2026_cifar10",
+        "table.csv",
+        "tuning=tuning.csv",
+        "summary.md",
+        script="reproduce/lamri2026.py",
+        calls=(("dataset=cifar10",),),
+        small=overrides(rounds=100),
+        whole=("arms", "nominal_epsilons", "rate_factors"),
+    ),
+    job(
         "reproduce_wu2026",
         "removal=removal.csv",
         "slopes=slopes.csv",

@@ -86,6 +86,23 @@ def test_the_table_of_pretrained_features_is_the_committed_table(means):
                 assert rounds_to(measured[column], figure), (method, column)
 
 
+def test_the_figures_on_cifar10_are_those_of_the_committed_table():
+    seeds = pd.read_csv(EXPECTED / "reproduce_lamri2026_cifar10.csv").groupby("method")
+    gradients = seeds.gradients.mean()
+    measured = {
+        "attack, mean": seeds.attack.mean(),
+        "attack, worst seed": seeds.attack.max(),
+        "accuracy": seeds.accuracy.mean(),
+        "gradients, % of `retrain`": gradients / gradients["retrain"],
+    }
+    page = ROOT / "experiments" / "reproduce" / "README.md"
+    for row in table_rows(page, "attack, worst seed"):
+        method = row.pop("method").strip("`").replace("before", "original")
+        for column, cell in row.items():
+            value = 100 * measured[column][method]
+            assert rounds_to(value, cell or "0.0"), (method, column)
+
+
 @pytest.fixture(scope="module")
 def mnist():
     return pd.read_csv(EXPECTED / "unlearning_benchmark_mnist.csv")
