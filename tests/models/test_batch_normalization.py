@@ -269,11 +269,11 @@ def test_torchvisions_resnet18_trains_resumes_and_forgets(tmp_path):
     except MissingDataError as error:
         pytest.skip(str(error))
     local = LocalSteps(steps=4, learning_rate=0.02, momentum=0.9)
-    config = SimulationConfig(rounds=6, local=local, evaluate_every=0)
+    config = SimulationConfig(rounds=12, local=local, evaluate_every=0)
     run = simulate("ring", images, module, config)
-    assert run.history.accuracy[-1].mean() > 0.15
+    assert run.history.accuracy[-1].mean() > 0.2
     simulate("ring", images, module, replace(config, rounds=3), folder=tmp_path)
-    assert resume(tmp_path, rounds=6, data=images, model=module).digest == run.digest
+    assert resume(tmp_path, rounds=12, data=images, model=module).digest == run.digest
     protocols = ["retrain", "fine-tune", "negation", "fed-quit", RrDu(hops=30)]
     table = compare(run, ForgetRequest.whole_peer(1), protocols)
     assert all(name in str(table) for name in ("retrain", "fed-quit", "rr-du"))
