@@ -177,6 +177,16 @@ def test_the_exact_headline_result_is_that_of_the_committed_table():
     assert rounds_to(tested[tested["protocol"].isna()]["accuracy"].mean(), accuracy)
 
 
+def test_the_costs_of_unlearning_on_mnist_are_those_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "mnist_forgetting.csv")
+    text = " ".join(RESULTS.read_text().split())
+    share = 100 * table.share_of_retraining
+    assert f"within {table.farthest_from_exact_points.max():.2f} points" in text
+    assert f"{share.min():.0f} to {share.max():.0f} % of the gradients" in text
+    for passes in (table.newton_passes, table.fast_retrain_passes):
+        assert f"{passes.min():.1f} to {passes.max():.1f} passes" in text
+
+
 def test_the_manual_has_the_small_benchmarks_table_of_memorized_samples():
     summary = (EXPECTED / "unlearning_benchmark_summary.md").read_text()
     *_, table = re.findall(r"(?m)(?:^\|.*\n)+", summary)
