@@ -11,6 +11,7 @@ from tests.test_docs import blocks, table_rows
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 RESULTS = ROOT / "docs" / "results.md"
+PAPERS = ROOT / "docs" / "papers.md"
 EXPECTED = ROOT / "experiments" / "expected"
 TABLE = EXPECTED / "certified_images.csv"
 CLASSIFIERS = {"least squares": "ridge ", "softmax": ""}
@@ -185,6 +186,23 @@ def test_the_costs_of_unlearning_on_mnist_are_those_of_the_committed_table():
     assert f"{share.min():.0f} to {share.max():.0f} % of the gradients" in text
     for passes in (table.newton_passes, table.fast_retrain_passes):
         assert f"{passes.min():.1f} to {passes.max():.1f} passes" in text
+
+
+def test_the_verdict_on_dual_optim_is_that_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "compare_methods_mnist_dual.csv")
+    text = " ".join(PAPERS.read_text().split())
+    for column, cases in (("gap", f" of {len(table)} cases"), ("std", "")):
+        base, dual = table[column], table[f"{column} + dual"]
+        means = f"on average from {base.mean():.1f} to {dual.mean():.1f}"
+        assert f" {(dual < base).sum()}{cases}, {means}" in text
+
+
+def test_the_verdict_on_manif_smc_is_that_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "compare_methods_manif.csv")
+    gaps = 100 * table.pivot(index="setting", columns="method", values="gap")
+    text = " ".join(PAPERS.read_text().split())
+    for method in ("manif-smc, input", "manif-centroid", "original"):
+        assert f"{gaps[method].min():.1f} to {gaps[method].max():.1f}" in text
 
 
 def test_the_manual_has_the_small_benchmarks_table_of_memorized_samples():
