@@ -144,12 +144,13 @@ def test_what_is_done_is_not_done_again_unless_fields_change(script, monkeypatch
     assert "fine-tune" in names
 
 
-def test_the_committed_table_shows_manif_centroid_near_its_three_baselines():
-    """A stronger baseline, ``sfron + dual``, wins two settings; the docs say so."""
+def test_the_committed_table_shows_where_the_remedies_of_manif_smc_trail():
+    """The docs give these counts, for a margin of one point."""
     table = pd.read_csv(SCRIPTS / "expected" / "compare_methods_manif.csv")
     gaps = table.pivot(index="setting", columns="method", values="gap")
-    assert len(gaps) == 6
-    ours = gaps["manif-centroid"]
-    assert (ours < gaps["original"]).all()
-    assert (ours <= gaps[["fine-tune", "salun", "scrub"]].min(axis=1) + 0.01).all()
-    assert (ours > gaps["sfron + dual"] + 0.01).sum() == 2
+    baselines = gaps.filter(regex="^(?!manif|original|retrain)")
+    assert baselines.shape == (6, 7)
+    assert (gaps["manif-smc"] > gaps["original"]).sum() == 3
+    for remedy, trailing in (("manif-smc, input", 5), ("manif-centroid", 2)):
+        assert (gaps[remedy] < gaps["original"]).all()
+        assert (gaps[remedy] > baselines.min(axis=1) + 0.01).sum() == trailing
