@@ -205,6 +205,21 @@ def test_the_verdict_on_manif_smc_is_that_of_the_committed_table():
         assert f"{gaps[method].min():.1f} to {gaps[method].max():.1f}" in text
 
 
+def test_the_small_benchmarks_ties_and_times_are_those_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "unlearning_benchmark.csv")
+    table = table[table.request != "memorized"]
+    text = " ".join(RESULTS.read_text().split())
+    ours = table.method.isin(
+        ["fast-retrain", "newton-fisher", "rr-du", "one-shot-newton"]
+    )
+    tuned = table.budget != "defaults"
+    leading = table["best-gap"] & (table.claim == "none") & ~ours
+    ties = leading[tuned].groupby([table.model, table.request, table.budget]).any()
+    assert f"In {ties.sum()} of the {len(ties)} tuned settings" in text
+    times = table[ours & ~tuned].groupby(["model", "method"])["simulated-time"].mean()
+    assert f"{times.min():.1f} to {times.max():.1f} times retraining's" in text
+
+
 def test_the_manual_has_the_small_benchmarks_table_of_memorized_samples():
     summary = (EXPECTED / "unlearning_benchmark_summary.md").read_text()
     *_, table = re.findall(r"(?m)(?:^\|.*\n)+", summary)
