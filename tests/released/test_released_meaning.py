@@ -1,7 +1,7 @@
 """What a release stored keeps its meaning: requests, sweeps and defaults.
 
 ``record.py`` wrote the archives and ``defaults.json`` with each release's own code:
-commit 817a8cd is release 1, 9bd0f36e is 2, dd97c8a7 is 3, and version 0.3.0 is 4.
+commit 817a8cd is release 1, 9bd0f36e is 2, dd97c8a7 is 3, 0.3.0 is 4, and 0.4.0 is 5.
 """
 
 import json
@@ -40,7 +40,7 @@ from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requ
 
 HERE = Path(__file__).parent
 RECORD = runpy.run_path(str(HERE / "record.py"))
-RELEASES = (1, 2, 3, 4)
+RELEASES = (1, 2, 3, 4, 5)
 ACROSS_PROCESSORS = 1e-4  # relative; other processors round differently
 
 
@@ -215,6 +215,7 @@ def test_an_experiment_as_the_base_has_the_release_s_defaults_too(release):
         (2, {"newton-fisher (0.1.0)": 2, "newton-fisher": 1, "rr-du": 3}),
         (3, {"newton-fisher": 3, "rr-du": 3}),
         (4, {"newton-fisher": 3, "rr-du": 3}),
+        (5, {"newton-fisher": 3, "rr-du": 3}),
     ],
 )
 def test_results_of_an_algorithm_that_is_gone_are_kept_apart(release, rows, caplog):
