@@ -87,6 +87,12 @@ def test_the_table_of_pretrained_features_is_the_committed_table(means):
                 assert rounds_to(measured[column], figure), (method, column)
 
 
+def test_the_baselines_of_pretrained_features_are_those_of_the_committed_table(means):
+    text = " ".join(RESULTS.read_text().split())
+    assert f"`head` reaches {means.accuracy['row', 'dp-gossip']:.1f} %" in text
+    assert f"on the pixels {means.accuracy['nothing', 'small-cnn']:.1f} %" in text
+
+
 def test_the_figures_on_cifar10_are_those_of_the_committed_table():
     seeds = pd.read_csv(EXPECTED / "reproduce_lamri2026_cifar10.csv").groupby("method")
     gradients = seeds.gradients.mean()
