@@ -203,6 +203,15 @@ def test_the_verdict_on_dual_optim_is_that_of_the_committed_table():
         assert f" {(dual < base).sum()}{cases}, {means}" in text
 
 
+def test_the_counts_for_dual_optim_at_a_peer_are_those_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "compare_methods_dual.csv")
+    text = " ".join(PAPERS.read_text().split())
+    lowered = table["gap + dual"] < table["gap"]
+    local = lowered[table.setting.str.endswith("at a peer")]
+    mixed = lowered[table.setting.str.endswith("at a peer, mixed")]
+    assert f"in {local.sum()} of {len(local)} cases, and in only {mixed.sum()} " in text
+
+
 def test_the_verdict_on_manif_smc_is_that_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "compare_methods_manif.csv")
     gaps = 100 * table.pivot(index="setting", columns="method", values="gap")
