@@ -242,6 +242,16 @@ def test_the_manual_has_the_small_benchmarks_table_of_memorized_samples():
     assert table in RESULTS.read_text()
 
 
+def test_the_audits_on_ordinary_data_are_those_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "audit_grid.csv")
+    text = " ".join(RESULTS.read_text().split())
+    controls = table[["no_correction_mu", "no_noise_mu"]]
+    noise = table.noise_over_claimed
+    assert f"`mu`, which is {table.mu.min():.2f} to {table.mu.max():.2f}" in text
+    assert f"smallest lower bound is {controls.min(axis=None):.2f}" in text
+    assert f"{noise.min():.3f} to {noise.max():.3f} times its stated scale" in text
+
+
 def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():
     table = pd.read_csv(TABLE)
     assert set(table[table.method == "ridge one-shot-newton"].bitwise) == {True}

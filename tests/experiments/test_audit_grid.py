@@ -5,8 +5,10 @@ import json
 import sys
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
+from scipy.stats import norm
 
 from dfl_unlearn import AtPeer, ForgetRequest, unlearn
 from dfl_unlearn.unlearning.contracts import unlearners
@@ -83,6 +85,20 @@ def test_the_committed_table_is_the_whole_grid_and_sound(grid):
     for names in (table.protocol, table.epsilon):
         assert names.nunique() >= 4
     assert sound(table)
+
+
+def test_the_committed_mu_fits_epsilon_and_separates_protocols_from_controls():
+    table = pd.read_csv(EXPERIMENTS / "expected" / "audit_grid.csv")
+    mu, epsilon = table.mu, table.epsilon
+    # The exact delta of a Gaussian mechanism (Balle and Wang 2018, theorem 8).
+    shifted_tail = norm.cdf(mu / 2 - epsilon / mu)
+    reference_tail = norm.cdf(-mu / 2 - epsilon / mu)
+    delta = shifted_tail - np.exp(epsilon) * reference_tail
+    assert (delta <= 1.01e-5).all()  # the table rounds mu to four decimals
+    assert delta.median() == pytest.approx(1e-5, rel=0.01)
+    assert (table.mu_lower <= mu).all()
+    assert (table.no_correction_mu > mu).all()
+    assert (table.no_noise_mu > mu).all()
 
 
 @pytest.mark.slow
