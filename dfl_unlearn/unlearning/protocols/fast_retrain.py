@@ -126,13 +126,17 @@ class FastRetrain(SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state in which every peer holds the newly fitted model."""
         peers = ProtocolContext(self, run, request, rng)
-        # Runs of version 0.1.0 would select the solvers of that version.
-        peers.run = replace(run, keyed=True)
         solve = _fit_minimizer if _strongly_convex(run) else _fit_random_walk
         if isinstance(run.model, RidgeHead):
             solve = _fit_closed_form
         fit = solve(self, peers)
         return peers.outcome(certificate=_certificate(run, request, fit))
+
+
+class _WalkFromScratch(RrDu):
+    """The token of ``fast-retrain``, which has had no other variant."""
+
+    ball_in_every_run = True
 
 
 def _strongly_convex(run: TrainedRun) -> bool:
@@ -185,7 +189,7 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
 def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Walk the token of RR-DU from the initial parameters and broadcast its model."""
     run, request = peers.run, peers.request
-    walk = RrDu(hops=protocol.hops)
+    walk = _WalkFromScratch(hops=protocol.hops)
     initial = NearInitialVariant(walk, run).initial.expand(run.topology.n, -1)
     untrained = replace(run, state=replace(run.state, params=initial, slots={}))
     route = walk.route(untrained, request)

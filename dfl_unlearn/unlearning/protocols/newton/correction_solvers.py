@@ -77,6 +77,11 @@ class MeanCorrection:
     note: str = ""
 
 
+def with_solver_of(run: TrainedRun, protocol: NewtonFields) -> NewtonFields:
+    """Return the settings with the only solver of the first release, for its runs."""
+    return protocol if run.keyed else replace(protocol, solver="newton")
+
+
 def correct_mean_model(
     protocol: NewtonFields,
     peers: ProtocolContext,
@@ -95,8 +100,7 @@ def correct_mean_model(
     """
     run, name = peers.run, peers.request.request_id
     costs = costs or SolverCosts(peers)
-    # Runs from version 0.1.0 use that version's solver, to reproduce its results.
-    quick = protocol.steps_are_open and run.keyed
+    quick = protocol.steps_are_open
     if target is not None and protocol.curvature == "exact_cg":
         solve = _quasi_newton_to_target if quick else _newton_cg_to_target
         if quick and subsamples(run.model, objective.rows):

@@ -22,6 +22,7 @@ from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     MeanCorrection,
     correct_mean_model,
+    with_solver_of,
 )
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.solver_costs import SolverCosts
@@ -43,6 +44,7 @@ def correct_mean_model_once(
 
     With secure noise it is never stored, since it would reveal that noise.
     """
+    protocol = with_solver_of(peers.run, protocol)
     costs, shared, key = SolverCosts(peers), shared_corrections(), None
 
     def solve() -> MeanCorrection:
@@ -111,7 +113,7 @@ def _correction_key(
         tensors_digest({k: torch.tensor(x) for k, x in arrays.items()}),
         tensors_digest({"start": start.cpu()}),
         {name: getattr(protocol, name) for name in names},
-        [*aim, request.request_id, request.requester, run.rng, peers.rng, run.keyed],
+        [*aim, request.request_id, request.requester, run.rng, peers.rng],
         [run.info.get(name) for name in ("arithmetic", "sample_gradients")],
         active_release(),
     ]

@@ -37,6 +37,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
+    with_solver_of,
 )
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
@@ -143,7 +144,8 @@ class StoredHessianVariant(StoredStatisticsVariant):
         if step.distance <= protocol.residual_cap or protocol.views:
             return step
         peers.broadcast(peers.request.requester, step.rows[0])
-        solved = continue_with_solver(protocol, peers, objective, step)
+        settings = with_solver_of(peers.run, protocol)
+        solved = continue_with_solver(settings, peers, objective, step)
         return replace(
             solved,
             distance=solved.residuals[-1] / peers.run.model.l2,
@@ -306,8 +308,6 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         repaired = Correction.common_step(len(step.rows), start, check.scale * move)
         action = f"one-shot-newton shortened it to {check.scale:g} of its length."
         if check.needs_solver:
-            # Runs of version 0.1.0 would select that version's unchecked Newton steps.
-            run, peers.run = peers.run, replace(peers.run, keyed=True)
             try:
                 repaired = continue_with_solver(
                     self.protocol, peers, objective, repaired
@@ -320,7 +320,6 @@ class StoredFactorsVariant(StoredStatisticsVariant):
                 action += (
                     " The solver failed, so it may forget too little; use retrain."
                 )
-            peers.run = run
         return replace(repaired, note=f"{step.note} {_OVERSHOT}, so {action}".strip())
 
     def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
@@ -331,8 +330,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
             "overshoots, are not noised either. After the solver, no statistics are "
             "kept"
         )
-        stored = super().exposure(run, request)
-        return stored if uses_algorithms_of_0_3() else (*stored, check)
+        return (*super().exposure(run, request), check)
 
     def distance_note(self, request: ForgetRequest) -> str:
         """Return an empty string: no distance is bounded."""
@@ -357,10 +355,9 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         layers = kfac_layers(run.model)
         parts = (s for layer in layers for s in (layer.weight, layer.bias) if s)
         if others := run.model.size - sum(segment.size for segment in parts):
-            unless = "" if uses_algorithms_of_0_3() else ", unless the solver continues"
             return (
                 f"{others:,} parameters outside linear and convolutional layers are "
-                f"not corrected{unless}",
+                "not corrected, unless the solver continues",
             )
         return ()
 

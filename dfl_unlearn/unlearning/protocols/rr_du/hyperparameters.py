@@ -132,6 +132,8 @@ class RrDuFields(UnlearningProtocol):
     noise_enters: Literal["gradient", "step"] = "gradient"
     noise_constant: float = CYFFERS_KAPPA
 
+    ball_in_every_run = False  # in runs of the first release, rr-du has no ball
+
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
         return {

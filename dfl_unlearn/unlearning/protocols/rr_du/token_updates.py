@@ -15,7 +15,6 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     project_ball_,
 )
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.batch_gradients import Rows
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
@@ -173,7 +172,7 @@ class Token:
                 "hops for a random walk)"
             )
         missed = len(route.missed(self._run))
-        if missed and not uses_algorithms_of_0_3():
+        if missed:
             reachable = "" if route.faulty is None else " that the faults let it reach"
             yield (
                 f"{ROUTE_NOTE} no step at {missed:,} of {members:,} peers, so the "

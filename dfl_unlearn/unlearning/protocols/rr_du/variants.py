@@ -97,7 +97,7 @@ def choose_variant(protocol: RrDuFields, run: TrainedRun) -> RrDuVariant:
         return PublishedNoiseVariant(protocol)
     if protocol.certify == "transcript":
         return TranscriptOnlyVariant(protocol)
-    if uses_public_ball(protocol) and run.keyed:
+    if uses_public_ball(protocol) and (run.keyed or protocol.ball_in_every_run):
         if protocol.relearning == "fitted":
             return NearInitialVariant(protocol, run)
         return PublicBallVariant(protocol, ball=protocol.public_radius)
