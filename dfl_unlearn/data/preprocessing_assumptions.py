@@ -149,7 +149,7 @@ def refitted(data: PeerData, request: ForgetRequest) -> PeerData:
     lacks_mean = table.impute and not statistics.keys() >= table.numeric.keys()
     if statistics == table.statistics or lacks_mean or not can_restandardize(data):
         return data
-    return restandardized(data, replace(table, statistics=statistics))
+    return restandardized(data, replace(table, statistics=statistics, rescaled=True))
 
 
 def can_restandardize(data: PeerData) -> bool:

@@ -49,6 +49,7 @@ class TablePreprocessing:
             function that repeats it on other data.
         withdrawn: The test samples of forgotten classes, as indices into
             ``test_owner``. They are still scored, but must not enter the statistics.
+        rescaled: Whether the statistics have changed since the table was read.
     """
 
     statistics: Statistics
@@ -58,9 +59,10 @@ class TablePreprocessing:
     labels: tuple[str, ...] = ()
     raw: tuple[TensorBatch, TensorBatch] | None = field(default=None, repr=False)
     before_features: tuple[Any, Callable[[Any], Any]] | None = field(
-        default=None, repr=False
+        default=None, repr=False, metadata={"derived": True}
     )
     withdrawn: tuple[int, ...] = field(default=(), repr=False)
+    rescaled: bool = field(default=False, repr=False, metadata={"derived": True})
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields that a request can change, as JSON values."""
@@ -71,9 +73,11 @@ class TablePreprocessing:
     def with_json(self, stored: Mapping[str, Any]) -> "TablePreprocessing":
         """Return the preprocessing with the fields that ``to_json`` returned."""
         columns = stored["columns"].items()
+        statistics = {name: (mean, scale) for name, (mean, scale) in columns}
         return replace(
             self,
-            statistics={name: (mean, scale) for name, (mean, scale) in columns},
+            statistics=statistics,
+            rescaled=self.rescaled or statistics != self.statistics,
             source=stored["source"],
             withdrawn=tuple(stored.get("withdrawn", ())),
         )

@@ -69,7 +69,14 @@ def with_preprocessing(
     """
     if preprocess is not None:
         validate.of_type(bool, preprocess=preprocess)
-    if preprocess is None and is_standardized(data):
+    table = data.preprocessing
+    if not preprocess and table is not None and table.rescaled:
+        _log.warning(
+            "module: retraining has changed the table's statistics, so the inputs of "
+            "the original data do not fit it; give it those of this outcome or run, "
+            "such as outcome.data.test.inputs, or pass preprocess=True for raw rows"
+        )
+    elif preprocess is None and is_standardized(data):
         _log.warning(
             "module: was trained on standardized columns; pass preprocess=True for raw "
             "rows, or preprocess=False for inputs such as data.test.inputs"

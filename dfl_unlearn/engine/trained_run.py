@@ -381,7 +381,8 @@ class TrainedRun:
                 a DataFrame or a tensor, or uint8 images. Its attribute ``module`` is
                 the result of False, which takes what training saw: standardized
                 columns, and images divided by 255, in the run's dtype. None is False,
-                with a warning if columns were standardized.
+                with a warning if columns were standardized. False warns too once
+                retraining has changed their statistics.
 
         Example:
             >>> from dfl_unlearn import PeerData, simulate

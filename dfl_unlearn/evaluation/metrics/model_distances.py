@@ -13,10 +13,12 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import jensen_shannon, softmax
+from dfl_unlearn.models.flat import Segment
 
 _LOG_FLOOR = math.log(1e-12)  # so that one probability of 0 does not make KL infinite
 _KEPT_LOGITS = 2**16  # caching larger blocks would evict predictions
@@ -39,12 +41,15 @@ def consensus_distance(view: EvaluationView) -> Tensor:
 def parameter_distance(view: EvaluationView) -> Tensor:
     r"""Relative L2 distance of a peer's parameters to those of its retrained model.
 
-    :math:`\|x_i - x_i^{rt}\| / \|x_i^{rt}\|`.
+    :math:`\|x_i - x_i^{rt}\| / \|x_i^{rt}\|`. If retraining has changed a table's
+    statistics, x is first converted to the same function under the new ones.
     """
-    ours, theirs = view.state.params, view.at("reference").state.params
+    reference = view.at("reference")
+    ours, theirs = view.state.params, reference.state.params
     parts = []
     for start in range(0, view.n, _PEERS):
         x, y = (p[start : start + _PEERS].double() for p in (ours, theirs))
+        x = _rescaled(x, view, reference)
         parts.append((x - y).norm(dim=1) / y.norm(dim=1))
     return torch.cat(parts)
 
@@ -142,6 +147,49 @@ def zrf(view: EvaluationView) -> Tensor:
         chance = view.cache.get(("chance", k), predict, common=True).expand_as(ours)
         total += mean_over_labels(_jensen_shannon(chance, ours, batch.labels)).sum(1)
     return 1 - total / len(view.rows("forget"))
+
+
+def _rescaled(params: Tensor, view: EvaluationView, other: EvaluationView) -> Tensor:
+    """Return ``(N, P)`` parameters that predict alike under another view's statistics.
+
+    Raises:
+        UnsupportedRequestError: If the model's layers cannot absorb the change.
+    """
+    old, new = view.data.preprocessing, other.data.preprocessing
+    if old is None or new is None or old.statistics == new.statistics:
+        return params
+    layers = view.model.structure.layers if view.model.structure else ()
+    if not layers or layers[0].bias is None or layers[-1].bias is None:
+        raise UnsupportedRequestError(
+            "parameter-distance: needs one scaling of the table, or linear layers with "
+            "biases and ReLUs, got a reference with other statistics; use agreement, "
+            "or give from_table fixed statistics"
+        )
+    params = params.clone()
+
+    def part(segment: Segment) -> Tensor:
+        flat = params[:, segment.offset : segment.offset + segment.size]
+        return flat.view(-1, *segment.shape)
+
+    def change(column: str) -> tuple[float, float]:
+        """Return a and c such that z_old = a z_new + c, for z = (x - mean) / scale."""
+        old_mean, old_scale = old.statistics.get(column, (0.0, 1.0))
+        new_mean, new_scale = new.statistics.get(column, (0.0, 1.0))
+        return new_scale / old_scale, (new_mean - old_mean) / old_scale
+
+    # An input: w z_old + b = (a w) z_new + (b + c w).
+    weight, bias = part(layers[0].weight), part(layers[0].bias)
+    for column, k in old.numeric.items():
+        factor, shift = change(column)
+        bias += shift * weight[:, :, k]
+        weight[:, :, k] *= factor
+    # A target: z_new = (w h + b - c) / a.
+    weight, bias = part(layers[-1].weight), part(layers[-1].bias)
+    for k, column in enumerate(old.labels):
+        factor, shift = change(column)
+        bias[:, k] = (bias[:, k] - shift) / factor
+        weight[:, k] /= factor
+    return params
 
 
 def _jensen_shannon(theirs: Tensor, ours: Tensor, labels: Tensor) -> Tensor:

@@ -1,10 +1,11 @@
 """Figure data on how gossip dilutes one peer's local correction and its unlearning."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
+from dfl_unlearn.data.preprocessing_assumptions import scaled_like
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Series,
@@ -90,12 +91,14 @@ def forget_losses_during_gossip(view: ResultsView) -> ForgetLosses | None:
     if outcome is None:
         return None
     losses, source = outcome.trace["peers_forget_loss"], outcome.request.requester
-    rows, hops = forgotten_rows(view.run, outcome.request), view.topology.hops(source)
-    levels = {
-        name: float(mean_losses(view.run.model, run.state.params[[source]], rows)[0])
-        for name, run in (("before", view.run), ("retrained", outcome.reference))
-        if run is not None
-    }
+    hops = view.topology.hops(source)
+    levels = {}
+    for name, run in (("before", view.run), ("retrained", outcome.reference)):
+        if run is not None:
+            scaled = replace(view.run, data=scaled_like(view.run.data, run.data))
+            rows = forgotten_rows(scaled, outcome.request)
+            params = run.state.params[[source]]
+            levels[name] = float(mean_losses(view.run.model, params, rows)[0])
     after = getattr(outcome.protocol, "gossip_after", "mix")
     return ForgetLosses(
         name=f"{outcome.label}, then {after}",
