@@ -3,16 +3,21 @@
 On first use, a registry imports every module of its packages and then loads its
 entry-point group. A new file or an installed package is therefore enough to add an
 entry.
+
+Only the names of the first release are reserved. Any later built-in name yields to a
+user's entry, which may be older. The built-in entry is then called ``builtin-<name>``.
 """
 
 import difflib
 import importlib
+import json
 import os
 import pkgutil
 import sys
 from collections.abc import Callable, Hashable, Iterator
 from functools import lru_cache
 from importlib.metadata import entry_points
+from pathlib import Path
 from types import FunctionType
 from typing import Any, Generic, TypeVar, overload
 
@@ -23,8 +28,18 @@ E = TypeVar("E", bound=Callable[..., Any])
 
 ADDED_NAMES: set[str] = set()
 """Names registered by code outside this package, in any registry."""
-REPLACEABLE = "dfl_unlearn.evaluation.metrics.class_averages"
-"""A module whose entries yield to those that earlier programs give the same names."""
+_BUILT_IN = "builtin-"
+
+
+def is_ours(entry: object) -> bool:
+    """Return whether this package defines a class, a function or an object's class."""
+    return str(getattr(entry, "__module__", "")).startswith("dfl_unlearn.")
+
+
+@lru_cache
+def _reserved_names(kind: str) -> list[str]:
+    text = (Path(__file__).parent / "_core/reserved_names.json").read_text("utf-8")
+    return str(json.loads(text).get(kind, "")).split()
 
 
 class Registry(Generic[T]):
@@ -39,6 +54,7 @@ class Registry(Generic[T]):
         self.kind = kind
         self._packages = packages
         self._entries: dict[str, Callable[..., Any]] = {}
+        self._built_in: dict[str, Callable[..., Any]] = {}  # by ``builtin-<name>``
         self._names: dict[int, str] = {}  # by id(entry); built lazily
         self._loaded = False
 
@@ -50,29 +66,53 @@ class Registry(Generic[T]):
         """
 
         def file(entry: E) -> E:
-            known = self._entries.get(name)
-            if known is not None and entry.__module__ == REPLACEABLE:
-                return entry
-            if known is not None and known.__module__ == REPLACEABLE:
-                known = None
-            if known is not None and (known.__module__, known.__qualname__) != (
-                entry.__module__,
-                entry.__qualname__,
-            ):
-                raise InvalidArgumentError(
-                    f"{self.kind}: the name {name!r} must be unique, got it from "
-                    f"{known.__module__} and {entry.__module__}; rename one"
-                )
-            self.replace(name, entry)
+            if is_ours(entry):
+                self._built_in[_BUILT_IN + name] = entry
+            self.replace(name, self._holder(name, self._entries.get(name), entry))
             return entry
 
         return file
+
+    def _holder(self, name: str, known: Any, entry: Any) -> Any:
+        """Return the one of two entries that gets a name.
+
+        Raises:
+            InvalidArgumentError: If neither yields to the other.
+        """
+        if known is None:
+            return entry
+        if is_ours(known) != is_ours(entry) and not self._is_reserved(name):
+            return entry if is_ours(known) else known
+        same_module = known.__module__ == entry.__module__
+        if same_module and known.__qualname__ == entry.__qualname__:
+            return entry  # defined again, as in a notebook
+        raise InvalidArgumentError(
+            f"{self.kind}: the name {name!r} must be unique, got it from "
+            f"{known.__module__} and {entry.__module__}; rename one"
+        )
+
+    def _is_reserved(self, name: str) -> bool:
+        return name in _reserved_names(self.kind)
+
+    def is_built_in(self, name: str) -> bool:
+        """Return whether a name stands for an entry of this package."""
+        return name in self and is_ours(self.get(name))
+
+    def built_in_name(self, name: str) -> str:
+        """Return the name that selects a built-in entry, even if its own is taken."""
+        return name if self.is_built_in(name) else _BUILT_IN + name
+
+    def vacate(self, name: str) -> None:
+        """Take a name from its built-in entry, unless it is reserved."""
+        if self.is_built_in(name) and not self._is_reserved(name):
+            del self._entries[name]
+            self._names = {}
 
     def replace(self, name: str, entry: Callable[..., Any]) -> None:
         """Put ``entry`` under ``name``, in place of any earlier entry."""
         self._entries[name] = entry
         self._names = {}
-        if not str(entry.__module__).startswith("dfl_unlearn."):
+        if not is_ours(entry):
             ADDED_NAMES.add(name)
 
     def names(self) -> tuple[str, ...]:
@@ -94,6 +134,8 @@ class Registry(Generic[T]):
             )
         self._load()
         if name not in self._entries:
+            if name in self._built_in:
+                return self._built_in[name]
             if elsewhere := self.elsewhere(name):
                 raise UnknownNameError(
                     f"{self.kind}: {name[:200]!r} is not registered; {elsewhere}"
@@ -149,7 +191,7 @@ class Registry(Generic[T]):
         self._load()
         if not self._names:
             # If an entry has several names, the first one wins.
-            entries = reversed(self._entries.items())
+            entries = reversed([*self._entries.items(), *self._built_in.items()])
             self._names = {id(known): name for name, known in entries}
         return self._names.get(id(entry)) or self._names.get(id(type(entry)))
 
@@ -167,7 +209,7 @@ class Registry(Generic[T]):
     def __contains__(self, name: object) -> bool:
         """Return whether ``name`` is registered."""
         self._load()
-        return name in self._entries
+        return name in self._entries or name in self._built_in
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the names."""
@@ -208,18 +250,17 @@ class JoinedRegistry(Registry[T]):
     def _decorator_hint(self) -> str:
         return " or ".join(part._decorator_hint() for part in self._parts)
 
+    def _is_reserved(self, name: str) -> bool:
+        return any(part._is_reserved(name) for part in self._parts)
+
     def _load(self) -> None:
         # The parts may have gained entries since the last call.
         entries: dict[str, Callable[..., Any]] = {}
         for part in self._parts:
             part._load()
+            self._built_in |= part._built_in
             for name, entry in part._entries.items():
-                if name in entries:
-                    raise InvalidArgumentError(
-                        f"{self.kind}: the name {name!r} must be unique, got it from "
-                        f"{entries[name].__module__} and {entry.__module__}; rename one"
-                    )
-                entries[name] = entry
+                entries[name] = self._holder(name, entries.get(name), entry)
         if entries != self._entries:
             self._entries, self._names = entries, {}
 

@@ -25,8 +25,8 @@ from dfl_unlearn._core.dataclass_parsing import declared_settings
 from dfl_unlearn._core.tuning_record import tuning_entry
 from dfl_unlearn.registry import Registry
 
-RELEASE = 5
-"""Releases 1 and 2 are both called 0.1.0; 3 is 0.2.0, 4 is 0.3.0, and 5 is 0.4.0."""
+RELEASE = 6
+"""Releases 1 and 2 are both called 0.1.0; from 3, which is 0.2.0, each adds 0.1."""
 CHANGED_DEFAULTS: Mapping[int, Mapping[str, Mapping[str, Any]]] = {
     1: {
         "GraphForm": {"order": "name"},
@@ -46,7 +46,12 @@ CHANGED_DEFAULTS: Mapping[int, Mapping[str, Mapping[str, Any]]] = {
 """The settings that restore earlier behaviour, under the last release that had it."""
 PRESENT_DEFAULTS = max(CHANGED_DEFAULTS) + 1
 """The first release whose settings had the present defaults."""
-UNSTORED = frozenset({"map_labels", "relearning", "solver"})
+UNSTORED = {
+    "datasets arrays": "map_labels",
+    "datasets image-parquet": "map_labels",
+    "NewtonFisher": "solver",
+    "RrDu": "relearning",
+}
 """Those that are not stored at their new default: only the release tells the value."""
 
 
@@ -58,7 +63,9 @@ def release_defaults(kind: str, release: int) -> dict[str, Any]:
 
 def implied_defaults(kind: str) -> dict[str, Any]:
     """Return what the fields that a stored table omits stand for, in any release."""
-    return {k: x for k, x in release_defaults(kind, 1).items() if k not in UNSTORED}
+    return {
+        k: x for k, x in release_defaults(kind, 1).items() if k != UNSTORED.get(kind)
+    }
 
 
 def stored_fields(value: Any) -> dict[str, Any]:
@@ -66,14 +73,14 @@ def stored_fields(value: Any) -> dict[str, Any]:
     cls = type(value)
     ours = cls.__module__.startswith("dfl_unlearn.")
     first = _first_release_fields().get(cls.__name__) if ours else None
-    meant = implied_defaults(cls.__name__)
+    meant = implied_defaults(cls.__name__) if ours else {}
     return {
         f.name: getattr(value, f.name)
         for f in fields(value)
         if first is None
         or f.name in first
         or not _strictly_equal(
-            getattr(value, f.name), meant.get(f.name, _field_default(f))
+            getattr(value, f.name), meant.get(f.name, field_default(f))
         )
     } | tuning_entry(value)
 
@@ -190,7 +197,8 @@ def _is_stored(cls: Any, table: Mapping[str, Any]) -> bool:
     return first & {f.name for f in fields(cls)} <= table.keys()
 
 
-def _field_default(field: Any) -> Any:
+def field_default(field: Any) -> Any:
+    """Return the default of a dataclass field, or ``MISSING``."""
     made = field.default_factory
     return field.default if made is MISSING else made()
 

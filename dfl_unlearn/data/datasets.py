@@ -298,9 +298,14 @@ def _with_subsets(load: E) -> E:
     return cast(E, loaded)
 
 
+def is_table(name: object) -> bool:
+    """Return whether a dataset's name selects this package's reader of tables."""
+    return name in (datasets.built_in_name("table"), "builtin-table")
+
+
 def with_split_seed(name: str, options: Mapping[str, Any], seed: int) -> dict[str, Any]:
     """Return a dataset's options, with the partition's seed for a split by id."""
-    by_id = name == "table" and options.get("split") == "by_id"
+    by_id = is_table(name) and options.get("split") == "by_id"
     if by_id and options.get("split_seed") is None:
         return {**options, "split_seed": seed}
     return dict(options)

@@ -458,7 +458,7 @@ class PeerData:
         recipe = None
         if fields is not None:
             recipe = {
-                "dataset": "table",
+                "dataset": datasets.built_in_name("table"),
                 "peers": count,
                 "partition": partition,
                 "seed": seed,

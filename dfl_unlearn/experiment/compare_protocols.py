@@ -169,8 +169,9 @@ class ProtocolComparison(ExportableTable, ResultsView):
             The figure.
         """
         from dfl_unlearn.reporting.plots import plot, save_figure
+        from dfl_unlearn.reporting.plots.registry import plots
 
-        figure: PaperFigure = plot(self, "comparison", **options)
+        figure: PaperFigure = plot(self, plots.built_in_name("comparison"), **options)
         if path is not None:
             save_figure(figure, path)
         return figure

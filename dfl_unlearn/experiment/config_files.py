@@ -20,7 +20,7 @@ from dfl_unlearn._core.settings_serialization import (
     stored_fields,
     stored_options,
 )
-from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.data.datasets import datasets, is_table
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.extractors.random_features import RIDGE_L2
 from dfl_unlearn.data.forget import ForgetRequest
@@ -175,7 +175,7 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
         ]
     # A list names a table's input columns, whereas a table of settings is an extractor.
     listed = isinstance(data, dict) and isinstance(data.get("features"), list)
-    tabular = listed and data.get("use") == "table"
+    tabular = listed and is_table(data.get("use"))
     columns = table["data"].pop("features") if tabular else None
     experiment = parse_dataclass_strict(
         Experiment, table, where, registries=_REGISTRIES, forms=_FORMS
@@ -184,7 +184,7 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
         options = {**experiment.data.fields, "features": tuple(map(str, columns))}
         experiment = replace(experiment, data=replace(experiment.data, fields=options))
     experiment = with_references(experiment, references)
-    if experiment.model.use == "ridge-head":
+    if experiment.model.use == models.built_in_name("ridge-head"):
         experiment = replace(
             experiment,
             model=_with_extractor_l2(experiment, table["model"]),
@@ -328,7 +328,7 @@ def map_sections(
 
     def changed(registry: Registry[Any], section: Any) -> Any:
         name = section.get("use") if isinstance(section, dict) else None
-        if not isinstance(name, str) or name not in registry:
+        if not isinstance(name, str) or not registry.is_built_in(name):
             return section
         entry = registry.get(name)
         kind = entry.__name__ if registry is unlearners else f"{registry.kind} {name}"
@@ -378,6 +378,8 @@ def _serialized_fields(value: Any) -> Mapping[str, Any]:
 def _section_options(registry: Registry[Any], section: Section) -> Mapping[str, Any]:
     """Return a section's arguments in their stored form."""
     if section.use in registry:
+        if not registry.is_built_in(section.use):
+            return section.fields
         kind = f"{registry.kind} {section.use}"
         return stored_options(kind, registry.get(section.use), section.fields)
     if "directed" in section.fields:  # a graph file

@@ -54,6 +54,7 @@ from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.flower.in_process_grid import LocalGrid
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.topology.generators import topologies
 
 _log = logging.getLogger(__name__)
 
@@ -106,7 +107,12 @@ def serve(
     trainer = FlowerStrategy.of(strategy, config.rounds)
     config = replace(config, trainer=trainer, peer_weighting="updates")
     return simulate(
-        "server", data, model, config, execution=execution, callbacks=callbacks
+        topologies.built_in_name("server"),
+        data,
+        model,
+        config,
+        execution=execution,
+        callbacks=callbacks,
     )
 
 

@@ -16,7 +16,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import KnownLoss
 from dfl_unlearn.models.sequential.convnet_recognition import AsImage
 from dfl_unlearn.models.sequential.smooth_relu import smelu_or_relu
-from dfl_unlearn.registry import E, Registry
+from dfl_unlearn.registry import E, Registry, is_ours
 
 
 class _ModelRegistry(Registry[FlatModel]):
@@ -37,7 +37,8 @@ class _ModelRegistry(Registry[FlatModel]):
             def made(*args: Any, **fields: Any) -> FlatModel:
                 model: FlatModel = make(*args, **fields)
                 given = signature(make).bind(*args, **fields).arguments
-                model.recipe = {"use": name, **given}
+                use = self.built_in_name(name) if is_ours(make) else name
+                model.recipe = {"use": use, **given}
                 return model
 
             super(_ModelRegistry, self).register(name)(made)

@@ -241,7 +241,7 @@ class Topology:
         labels = tuple(map(to_single_line, labels))
         check_connected(plain, labels)
         weights = mixing_rules.build(mixing, graph=plain, **mixing_options)
-        any_kind = mixing in ("out-degree", "user")
+        any_kind = mixing in (mixing_rules.built_in_name("out-degree"), "user")
         kind = _mixing.stochastic_kind(weights) if any_kind else "doubly"
         return cls(
             graph=plain, weights=weights, name=name, labels=labels, stochastic=kind

@@ -165,7 +165,9 @@ def _graphml_attributes(attributes: Mapping[Any, Any], strict: bool) -> dict[str
 
 def default_mixing_rule(graph: nx.Graph) -> str:
     """Return the default mixing rule for a graph."""
-    return "out-degree" if graph.is_directed() else DEFAULT_MIXING
+    return mixing_rules.built_in_name(
+        "out-degree" if graph.is_directed() else DEFAULT_MIXING
+    )
 
 
 def preset_names() -> tuple[str, ...]:

@@ -300,7 +300,11 @@ def _unit_ball_map(mean: Tensor | None, directions: Tensor | None) -> Network:
     def mapped(features: Tensor) -> Tensor:
         x = features.double() if mean is None else features.double() - mean
         if directions is not None:
-            with threadpool_limits(1):  # stored runs must reproduce bitwise
+            # OpenBLAS raises the flag by chance; a NaN stays in the product.
+            with (
+                threadpool_limits(1),
+                np.errstate(invalid="ignore"),
+            ):  # stored runs must reproduce bitwise
                 x = torch.from_numpy(x.numpy() @ directions.numpy())
         x = normalize(x, dim=1, eps=1e-300).mul_(math.sqrt(1 - _CONSTANT**2))
         return pad(x, (0, 1), value=_CONSTANT)

@@ -148,11 +148,12 @@ def load_table_dataset(
         given["categories"] = validated_categories(given["categories"])
     if not all(isinstance(x, str | Path) for x in (table, test) if x is not None):
         sizes = given.pop("rows", None), given.pop("test_rows", None)
-        given = with_split_seed("table", given, seed)
+        given = with_split_seed(datasets.built_in_name("table"), given, seed)
         return _build(table, test, ColumnRoles(**roles), **given).subset(*sizes), None
     known = {"file": _absolute_path(table), "test": test and _absolute_path(test)}
     known = {key: x for key, x in (known | roles | given).items() if x is not None}
-    dataset = datasets.build("table", **with_split_seed("table", known, seed))
+    name = datasets.built_in_name("table")
+    dataset = datasets.build(name, **with_split_seed(name, known, seed))
     if isinstance(known.get("statistics"), Mapping) and dataset.preprocessing:
         known["statistics"] = dataset.preprocessing.statistics  # as plain numbers
     return dataset, known

@@ -22,6 +22,7 @@ from dfl_unlearn.experiment import (
 )
 from dfl_unlearn.experiment.in_memory_inputs import OBJECT, holding, object_key
 from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
+from dfl_unlearn.experiment.sweeps.case_input_digests import reclaim_names
 from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables
 from dfl_unlearn.experiment.sweeps.plan import Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import with_folder_version_defaults
@@ -167,10 +168,13 @@ def benchmark(
         [['before', '', 2], ['fine-tune', 'none', 2], ['retrain', 'exact', 2]]
     """
     validate.of_type(bool, noise_floor=noise_floor)
+    named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
+    if folder is not None:
+        listed = protocols if isinstance(protocols, list | tuple) else [protocols]
+        reclaim_names(Path(folder), [*listed, *named])
     if noise_floor:
         protocols = [*listed_protocols(protocols), NOISE_FLOOR_PROTOCOL]
     tables = ObjectTables({})
-    named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
     given = topology, data, model, request, protocols
     points, rest = benchmark_points(tables, given, named, config, rounds, peers)
     rest["evaluation"]["optional"] = _standard_metrics(folder)

@@ -6,8 +6,10 @@
 import copy
 import logging
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -25,14 +27,17 @@ from dfl_unlearn.experiment import Experiment, to_config
 from dfl_unlearn.experiment.in_memory_inputs import object_key, object_keys
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
-from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
+from dfl_unlearn.experiment.sweeps.released_digests import VERSIONS, ReleasedDigester
+from dfl_unlearn.experiment.sweeps.user_code_digest import MakeDigester, source_digest
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.initialization import reset_parameters
-from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.registry import ADDED_NAMES, is_ours
 from dfl_unlearn.reporting.results.sweep_cases import CASES, PLAN, read_sweep_plan
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.folder.model_manifest import START
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.unlearning.contracts import baselines, protocols
+from dfl_unlearn.unlearning.protocol_registration import registered_name
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +57,7 @@ def inputs_of(experiment: Experiment, objects: Mapping[str, Any]) -> dict[str, A
     for name in sorted(names & ADDED_NAMES):
         for kind, registry in REGISTRIES.items():
             entry = registry.get(name) if name in registry else None
-            if entry and not str(entry.__module__).startswith("dfl_unlearn."):
+            if entry and not is_ours(entry):
                 found[object_key(kind, name)] = entry
     return found
 
@@ -60,12 +65,12 @@ def inputs_of(experiment: Experiment, objects: Mapping[str, Any]) -> dict[str, A
 def input_digests(inputs: Inputs, root: Path | None = None) -> Inputs:
     """Return the digests of all cases' inputs; a module's weights have their own.
 
-    Data keep the digest under which version 0.2.0 recorded them in ``root``.
+    An unchanged input keeps the digest that an earlier version recorded in ``root``.
     """
     distinct = {key: held for case in inputs.values() for key, held in case.items()}
     digests = {key: _digest(held) for key, held in distinct.items()}
-    for key, stored in _digests_of_data(root, distinct).items() if root else ():
-        if stored != digests[key] and stored == _digest_in_0_2(distinct[key]):
+    for key, stored in _recorded_digests(root, distinct).items() if root else ():
+        if stored != digests[key] and stored in _released_digests(distinct[key]):
             digests[key] = stored
     return {name: {key: digests[key] for key in case} for name, case in inputs.items()}
 
@@ -119,10 +124,12 @@ def with_original_initial_weights(
             and (root / CASES / case.name / START).is_file()
         )
         for digest, folder in begun:
-            own = _digest(module)
-            if digest != own and digest.split("/")[0] == own.split("/")[0]:
+            # A module's digest is that of its architecture, then that of its weights.
+            architecture = digest.split("/")[0]
+            alike = (x for x in _all_digests(module) if x.startswith(architecture))
+            if next(alike, digest) != digest:
                 first = _with_weights(module, folder.read_tensors(START)["params"])
-                if _digest(first) == digest and _are_both_untrained(module, first):
+                if digest in _all_digests(first) and _are_both_untrained(module, first):
                     _log.warning(
                         "%s has new random weights; the folder's first ones are used",
                         key,
@@ -135,24 +142,55 @@ def with_original_initial_weights(
 def with_original_order(root: Path, objects: Mapping[str, Any]) -> dict[str, Any]:
     """Sort the partition ``lists`` if the folder's cases began with that order."""
     restored = dict(objects)
-    for key, stored in _digests_of_data(root, objects).items():
-        if objects[key].source_records.listed and stored != _digest(objects[key]):
+    listed = {
+        key: held
+        for key, held in objects.items()
+        if isinstance(held, PeerData) and held.source_records.listed
+    }
+    for key, stored in _recorded_digests(root, listed).items():
+        if stored not in _all_digests(objects[key]):
             earlier = with_sorted_lists(objects[key])
-            if stored == _digest_in_0_2(earlier):
+            if stored in _released_digests(earlier):
                 _log.warning("%s: its lists stay sorted, as in the folder's cases", key)
                 restored[key] = earlier
     return restored
 
 
-def _digests_of_data(root: Path, objects: Mapping[str, Any]) -> dict[str, str]:
-    """Return the recorded digests of the objects that are data."""
-    keys = [key for key, held in objects.items() if isinstance(held, PeerData)]
-    cases = _stored_digests(root).values() if keys else ()
-    return {key: case[key] for case in cases for key in keys if key in case}
+def reclaim_names(root: Path, given: Iterable[object]) -> None:
+    """Free the names that a folder gave a user's objects, and that are now built in."""
+    recorded = {key for case in _stored_digests(root).values() for key in case}
+    for entry in given:
+        name = registered_name(entry)
+        for kind, registry in REGISTRIES.items():
+            if object_key(kind, name) in recorded and not is_ours(entry):
+                registry.vacate(name)
+                if registry is protocols:
+                    baselines.vacate(name)
 
 
-def _digest_in_0_2(data: PeerData) -> str:
-    """Return the digest without the options that restore that version's behaviour."""
+def _recorded_digests(root: Path, objects: Mapping[str, Any]) -> dict[str, str]:
+    """Return the digests that a folder has for the objects' keys."""
+    cases = _stored_digests(root).values() if objects else ()
+    return {key: case[key] for case in cases for key in objects if key in case}
+
+
+def _all_digests(held: object) -> Iterator[str]:
+    yield _digest(held)
+    yield from _released_digests(held)
+
+
+def _released_digests(held: object) -> Iterator[str]:
+    """Yield what earlier versions may have recorded for an object, newest first."""
+    for frozen, version in product((True, False), VERSIONS):
+        digester = partial(ReleasedDigester, version=version, frozen_notes=frozen)
+        if version == "0.2.0" and isinstance(held, PeerData):
+            yield _digest(_as_in_0_2(held), digester)
+        else:
+            yield _digest(held, digester)
+
+
+def _as_in_0_2(data: PeerData) -> PeerData:
+    """Return the data without the options that restore that version's behaviour."""
     if data.recipe is None:
         in_order = np.array_equal(data.origin, data.source_records.train_origin)
         if in_order and data.ids is None:
@@ -160,21 +198,20 @@ def _digest_in_0_2(data: PeerData) -> str:
             origin = np.arange(len(data.origin))
             records = replace(data.source_records, train_origin=origin)
             data = replace(data, origin=origin, records=records)
-        return _digest(data)
+        return data
     recipe = {key: x for key, x in data.recipe.items() if key != "legacy"}
     options = recipe["dataset_options"].items()
     recipe["dataset_options"] = {key: x for key, x in options if key != "legacy_cells"}
-    return _digest(replace(data, recipe=recipe))
+    return replace(data, recipe=recipe)
 
 
-def _digest(held: object) -> str:
+def _digest(held: object, digester: MakeDigester | None = None) -> str:
+    digest = partial(source_digest, digester=digester)
     if isinstance(held, nn.Module):
-        return f"{source_digest(held, weights=False)}/{source_digest(held)}"
+        return f"{digest(held, weights=False)}/{digest(held)}"
     if isinstance(held, FlatModel):  # its module's own weights may be unused
-        return source_digest(
-            (source_digest(held, weights=False), held.init(RngTree(0)))
-        )
-    return source_digest(held)
+        return digest((digest(held, weights=False), held.init(RngTree(0))))
+    return digest(held)
 
 
 def _stored_digests(root: Path) -> Inputs:

@@ -37,7 +37,7 @@ from dfl_unlearn.experiment.schema import RequestForm
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.registry import REPLACEABLE, Registry
+from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.input_conversion import as_topology
@@ -58,6 +58,8 @@ REGISTRIES: Mapping[str, Registry[Any]] = {
 """The registries in which a case may look up a user's code, by kind."""
 
 _GIVEN = "sweep-objects"  # the module of a metric that was passed as an object
+# Stored sweeps give the names of these metrics to objects, without a number.
+_CLASS_AVERAGES = "dfl_unlearn.evaluation.metrics.class_averages"
 _TYPES: Mapping[str, tuple[type, ...]] = {
     "topology": (Topology, nx.Graph, np.ndarray),
     "data": (PeerData,),
@@ -125,7 +127,7 @@ class ObjectTables:
                 if object_key(metrics.kind, name) not in self.objects
                 and (
                     name not in metrics
-                    or metrics.get(name).__module__ in (_GIVEN, REPLACEABLE)
+                    or metrics.get(name).__module__ in (_GIVEN, _CLASS_AVERAGES)
                 )
             )
             entry = partial(metric)

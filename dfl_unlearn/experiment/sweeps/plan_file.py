@@ -11,6 +11,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import to_json, write_file
 from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn._core.settings_serialization import RELEASE
+from dfl_unlearn.data.datasets import is_table
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DflUnlearnError,
@@ -58,11 +59,11 @@ def _release_of(root: Path, plan: Mapping[str, Any]) -> int:
     if "format" not in base and base.keys() >= _RESOLVED:
         return 1
     data = base.get("data")
-    table = isinstance(data, dict) and data.get("use") == "table"
+    table = isinstance(data, dict) and data.get("use") == "table" and is_table("table")
     if table and "format" in base and "legacy" not in data:
         return 2
     if not plan.get("earlier_inputs", True):
-        return 4
+        return int(plan.get("algorithms", VERSION_0_3))
     if not plan.get("earlier_defaults", True):
         return 3
     # The base may be incomplete, or a later version may have rewritten it.

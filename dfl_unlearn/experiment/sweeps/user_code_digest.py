@@ -4,13 +4,18 @@ It covers the bytecode of the user's functions and classes, and everything they 
 through globals, closures and attributes. Comments, docstrings, positions and the rest
 of the file do not count, so it works alike in scripts and notebooks. Library code
 counts by name only. Files that the code reads are not covered.
+
+A release must not change a digest. This package's fields therefore count by name, and
+only where they differ from their defaults; its prose does not count. Neither does a
+field with ``metadata={"derived": True}``, which says nothing that the others do not.
 """
 
 import dis
+import inspect
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import Field, fields, is_dataclass, replace
+from dataclasses import Field, fields, is_dataclass
 from functools import cached_property, partial
 from hashlib import sha256
 from importlib.util import find_spec
@@ -20,15 +25,18 @@ from typing import Any
 
 import numpy as np
 import torch
+from scipy.sparse import issparse
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.settings_serialization import field_default
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import find
-from dfl_unlearn.evaluation.metrics import MetricInfo
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.output_to_logits import FIRST
 from dfl_unlearn.models.modules.running_statistics import WITHOUT_BUFFERS
+from dfl_unlearn.registry import is_ours
 from dfl_unlearn.topology.graph import Topology
 
 _INSTALLED = {"site-packages", "dist-packages"}
@@ -38,44 +46,51 @@ _CACHES = {  # what this package's models and losses derive from their other att
     *("coupling", "one_at_a_time", "needs_pairs", "least_batch"),
     *("column", "column_targets"),
 }
-# These count only if they are set.
-_LATER_SETTINGS = ("reset_optimizer", "legacy_aggregation", "withdrawn")
+_PROSE = {"note", "notes", "credit"}
+_NO_EFFECT = {  # on a measured value, beyond what ``data_identifiers`` yields
+    "MetricInfo": {"direction"},
+    "GraphData": {"source"},
+    "PeerData": {"origin", "records", "test_dropped", "layout", "reduced_from"},
+}
 
 
-def source_digest(value: object, *, weights: bool = True) -> str:
+def source_digest(
+    value: object, *, weights: bool = True, digester: "MakeDigester | None" = None
+) -> str:
     """Return 16 hex digits; without ``weights``, parameters count by shape only."""
     entry = getattr(value, "__wrapped__", value)
     defined = isinstance(entry, type | FunctionType)
     package = _top_package(entry.__module__) if defined else ""
-    return _Digester(package, weights).digest(value)[:16]
+    return (digester or Digester)(package, weights).digest(value)[:16]
 
 
 def _top_package(module: object) -> str:
     return str(module).partition(".")[0]
 
 
-def _digested_fields(value: Any) -> Iterator[Field[Any]]:
-    """Yield our dataclass's fields, but none that would rename stored cases."""
-    for each in fields(value):
-        if isinstance(value, MetricInfo) and each.name == "direction":
-            continue  # it changes no measured value
-        unset = each.name in _LATER_SETTINGS and not getattr(value, each.name)
-        if not unset and each.name not in ("before_features", "column_targets"):
-            yield each
+def our_fields(kind: type) -> set[str]:
+    """Return the fields of a dataclass that this package declares, also in a base."""
+    bases = [base for base in kind.__mro__ if is_ours(base) and is_dataclass(base)]
+    declared = {each for base in bases for each in fields(base)}
+    return {each.name for each in fields(kind) if each in declared}
 
 
-def _data_parts(data: PeerData) -> Iterator[object]:
-    """Yield the fields that stored sweeps have digested, then any that were added."""
-    if data.condition is not None:  # its remedy for one-hot columns came later
-        note = data.condition.note.partition("; declare the values as")[0]
-        data = replace(data, condition=replace(data.condition, note=note))
-    records = data.source_records
-    index = find(data.origin, records.train_origin)
-    added = "records", "test_dropped", "layout", "reduced_from", "node_owner"
-    for each in _digested_fields(data):
-        if each.name not in added:
-            yield index if each.name == "origin" else getattr(data, each.name)
-    optional = data.ids, records.test_ids, data.test_dropped
+def is_generated(member: object) -> bool:
+    """Return whether ``dataclass`` wrote a method, from all inherited fields."""
+    if not isinstance(member, FunctionType):
+        return False
+    code = getattr(inspect.unwrap(member), "__code__", member.__code__)
+    return code.co_qualname.startswith("__create_fn__")
+
+
+def source_positions(data: PeerData) -> object:
+    """Return each sample's position among the training samples of its source."""
+    return find(data.origin, data.source_records.train_origin)
+
+
+def data_identifiers(data: PeerData) -> Iterator[object]:
+    """Yield the ids, forgotten test samples and input names, if the data have any."""
+    optional = data.ids, data.source_records.test_ids, data.test_dropped
     yield from (x for x in optional if x is not None)
     if data.layout is not None and not (
         data.layout.positional and data.layout.reducible
@@ -83,14 +98,18 @@ def _data_parts(data: PeerData) -> Iterator[object]:
         yield str(data.layout)
 
 
-class _Digester:
+class Digester:
     """Hashes values recursively; ``package`` is user code even if it is installed."""
 
+    reads_sparse_arrays = True
+
     def __init__(self, package: str, weights: bool) -> None:
+        """Start without known values."""
         self._package, self._weights = package, weights
         self._known: dict[int, tuple[object, str]] = {}
 
     def digest(self, value: Any) -> str:
+        """Return the SHA-256 of a value and of all that it reaches."""
         if value is None or isinstance(value, int | float | complex | str | bytes):
             return sha256(repr(value).encode()).hexdigest()
         if id(value) not in self._known:
@@ -100,6 +119,47 @@ class _Digester:
                 found.update(self.digest(part).encode())
             self._known[id(value)] = value, found.hexdigest()
         return self._known[id(value)][1]
+
+    def field_parts(self, value: Any) -> Iterator[object]:
+        """Yield the names and values of those fields of a dataclass that count."""
+        ours = our_fields(type(value))
+        ignored = ours & _NO_EFFECT.get(type(value).__name__, set())
+        if isinstance(value, Assumption) and isinstance(value.value, str):
+            ignored = {"value"}  # a description
+        for each in sorted(fields(value), key=lambda each: each.name):
+            if each.name in ignored:
+                continue
+            if each.name not in ours or self.is_stated(value, each):
+                yield from (each.name, getattr(value, each.name, None))
+        if isinstance(value, PeerData):
+            yield source_positions(value)
+            yield from data_identifiers(value)
+
+    def is_stated(self, value: Any, field: Field[Any]) -> bool:
+        """Return whether our field is neither prose, nor derived, nor its default."""
+        if field.name in _PROSE or field.metadata.get("derived"):
+            return False
+        held = getattr(value, field.name, None)
+        return not self._equal(held, field_default(field))
+
+    def is_unset(self, model: FlatModel, name: str) -> bool:
+        """Return whether an attribute has the value of its class, or else None."""
+        return self._equal(vars(model)[name], getattr(type(model), name, None))
+
+    def members(self, kind: type) -> dict[str, Any]:
+        """Return a user's class members; its own fields replace generated methods."""
+        members = {k: x for k, x in vars(kind).items() if not is_generated(x)}
+        if is_dataclass(kind):
+            ours = our_fields(kind)
+            members["own fields"] = [
+                (each.name, each.default, each.default_factory)
+                for each in fields(kind)
+                if each.name not in ours
+            ]
+        return members
+
+    def _equal(self, one: object, other: object) -> bool:
+        return type(one) is type(other) and self.digest(one) == self.digest(other)
 
     def _is_user_code(self, module: object) -> bool:
         top = _top_package(module)
@@ -118,6 +178,9 @@ class _Digester:
             yield value.__name__
         elif isinstance(value, Tensor | np.ndarray):
             yield from self._array_parts(value)
+        elif issparse(value) and self.reads_sparse_arrays:
+            rows = value.tocsr()
+            yield from (rows.shape, rows.indptr, rows.indices, rows.data)
         elif isinstance(value, Topology):
             yield from (value.fingerprint(), value.labels, value.left)
         elif isinstance(value, Mapping):
@@ -153,13 +216,10 @@ class _Digester:
     def _instance_parts(self, value: Any) -> Iterator[object]:
         kind = type(value)
         yield from (kind, getattr(value, "__wrapped__", None))
-        ours = _top_package(kind.__module__) == "dfl_unlearn"
+        ours = is_ours(kind)
         own = self._is_user_code(kind.__module__)
-        if isinstance(value, PeerData):
-            yield from _data_parts(value)
-        elif is_dataclass(value):
-            own_fields = _digested_fields(value) if ours else fields(value)
-            yield from (getattr(value, f.name, None) for f in own_fields)
+        if is_dataclass(value):
+            yield from self.field_parts(value)
         elif hasattr(value, "__dict__") and (
             isinstance(value, nn.Module | FlatModel)
             or own
@@ -172,7 +232,7 @@ class _Digester:
             yield text
 
     def _attribute_parts(self, value: Any) -> Iterator[object]:
-        ours = _top_package(type(value).__module__) == "dfl_unlearn"
+        ours = is_ours(type(value))
         skipped = set(_CACHES if ours or isinstance(value, FlatModel) else ())
         skipped |= (
             {"training", FIRST, WITHOUT_BUFFERS}
@@ -182,6 +242,8 @@ class _Digester:
         if isinstance(value, FlatModel):
             yield from (value.condition, value.start is None)
             skipped |= set() if self._weights else {"start"}
+            if ours:
+                skipped |= {name for name in vars(value) if self.is_unset(value, name)}
         for name, held in vars(value).items():
             cached = isinstance(getattr(type(value), name, None), cached_property)
             if "hooks" in name and isinstance(held, Mapping):  # keyed by a counter
@@ -194,7 +256,7 @@ class _Digester:
         if not self._is_user_code(kind.__module__):
             return
         yield kind.__bases__
-        for name, member in sorted(vars(kind).items()):
+        for name, member in sorted(self.members(kind).items()):
             special = name.startswith(("__", "_abc_"))
             if not special or isinstance(member, FunctionType):
                 yield from (name, member)
@@ -245,6 +307,9 @@ class _Digester:
                 whole = file.name == "__init__.py"
                 for each in sorted(file.parent.rglob("*.py")) if whole else [file]:
                     yield each.read_bytes()
+
+
+MakeDigester = Callable[[str, bool], Digester]
 
 
 def _instructions(code: CodeType) -> Iterator[tuple[str, Any]]:

@@ -89,5 +89,8 @@ def _first_layer_product(
 def _dense_product(features: Tensor, weights: Tensor) -> Tensor:
     """Multiply in NumPy, whose BLAS is 1.4 times as fast as torch's on some CPUs."""
     if weights.device.type == "cpu":
-        return torch.from_numpy(features.numpy() @ weights.numpy().T)
+        # OpenBLAS can raise this flag for finite inputs, from stale values in unused
+        # vector lanes. A real NaN still reaches the result, as it does in torch.
+        with np.errstate(invalid="ignore"):
+            return torch.from_numpy(features.numpy() @ weights.numpy().T)
     return features @ weights.T

@@ -142,7 +142,9 @@ def resolve_drawing_function(
             where = where_with_protocols(options.get("where"), protocols)
             options = {**options, "where": where}
     elif isinstance(view, ResultsView):
-        name = name or ("comparison" if view.outcomes else "topology")
+        name = name or plots.built_in_name(
+            "comparison" if view.outcomes else "topology"
+        )
         entry = plots.get(name)
     else:
         name = name or APP_PLOTS[0]

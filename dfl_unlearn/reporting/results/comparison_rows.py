@@ -66,7 +66,9 @@ class Column:
         meaning = registry.help(metric).rstrip(".") if metric in registry else ""
         # An AUC is a fraction, but is not conventionally shown in percent.
         unit = "" if metric.endswith(("-auc", "lira", "lira-method")) else unit
-        return COLUMNS.get(metric) or cls(metric, metric, meaning, unit)
+        if metric in COLUMNS and registry.is_built_in(metric):
+            return COLUMNS[metric]
+        return cls(metric, metric, meaning, unit)
 
     def format_number(self, value: float, *, rounded: bool = False) -> str:
         """Format a finite value; a fraction is a percentage, without the sign."""
@@ -343,7 +345,11 @@ def text_table(
     """
     rows = [row for _, section in sections for row in section]
     requested = {column.metric: column for column in named}
-    added = (column for name, column in requested.items() if name not in COLUMNS)
+    added = (
+        column
+        for name, column in requested.items()
+        if name not in COLUMNS or not registry.is_built_in(name)
+    )
     measured = {
         column.metric: column
         for column in (*_METRICS, *added, *COSTS)

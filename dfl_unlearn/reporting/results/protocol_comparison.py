@@ -156,8 +156,9 @@ def comparison_tables(
     columns = {
         name: Column.of(name, info_of(metrics.get(name)).unit)
         for name in (TRIGGER, CLASS, *FACTS, *scores, *view.shown_metrics)
+        if name in view.shown_metrics or metrics.is_built_in(name)
     }
-    tables = view.measured((*columns, *also))
+    tables = view.measured((*columns, *filter(metrics.is_built_in, also)))
     groups: dict[ForgetRequest, list[_Measured]] = {}
     results = zip(view.methods, view.labels, view.outcomes, tables, strict=True)
     for name, label, outcome, table in results:

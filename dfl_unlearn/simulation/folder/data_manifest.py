@@ -21,7 +21,7 @@ from dfl_unlearn._core.dataclass_parsing import (
     parse_dataclass_strict,
 )
 from dfl_unlearn._core.settings_serialization import RELEASE, release_defaults
-from dfl_unlearn.data.datasets import Dataset, datasets
+from dfl_unlearn.data.datasets import Dataset, datasets, is_table
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.extractors.with_features import replace_with_features
@@ -72,8 +72,8 @@ def data_entry(data: PeerData) -> dict[str, Any]:
     """Return the manifest's data entry; samples are indexed as in ``data.store``."""
     recipe = None if data.recipe is None else dict(data.recipe)
     transform = tensors_digest(transform_tensors(data))
-    is_table = recipe is not None and recipe["dataset"] == "table"
-    current = is_table or data.source_records.listed or data.ids is not None
+    from_table = recipe is not None and is_table(recipe["dataset"])
+    current = from_table or data.source_records.listed or data.ids is not None
     return {
         **({RECORDS: True} if current else {}),
         "recipe": recipe,
@@ -116,6 +116,18 @@ def with_stored_statistics(data: PeerData, known: Mapping[str, Any]) -> PeerData
     return replace(
         data, own_tests=data.own_tests if complete else None, preprocessing=None
     )
+
+
+def mark_rescaled(data: PeerData, manifest: Mapping[str, Any]) -> PeerData:
+    """Record in a table's data that a committed request changed its statistics."""
+    table = data.preprocessing
+    attempts = [x["at"] for x in manifest.get("committed", ()) if STATISTICS in x]
+    if table is None or not attempts:
+        return data
+    # Any protocol withdraws the test samples of a class, but only retraining rescales.
+    if table.withdrawn and not any("retrain" in attempt for attempt in attempts):
+        return data
+    return replace(data, preprocessing=replace(table, rescaled=True))
 
 
 def with_stored_inputs(data: Data, known: Mapping[str, Any]) -> Data:
@@ -205,10 +217,10 @@ def load_source(
         return datasets.build(name, **options)
     if declared_settings(datasets.get(name)).keys() >= {"rows", "test_rows"}:
         options = {k: x for k, x in options.items() if k not in ("rows", "test_rows")}
-    if name == "table" and options.get("missing") != "impute":
+    if is_table(name) and options.get("missing") != "impute":
         options["missing"] = "drop"
     count, single = facts["num_classes"], isinstance(options.get("label"), str)
-    if name == "table" and count and single and not options.get("legacy"):
+    if is_table(name) and count and single and not options.get("legacy"):
         classes = *(facts["classes"] or range(count)), erased_label(count)
         options |= {"classes": classes, "num_classes": None}
     return datasets.build(name, **options)
@@ -238,7 +250,7 @@ def _release_of_data(manifest: Mapping[str, Any]) -> int:
     known = manifest["data"]
     if not manifest.get("keyed", False):
         return 1
-    if known["recipe"]["dataset"] == "table" and STATISTICS not in known:
+    if is_table(known["recipe"]["dataset"]) and STATISTICS not in known:
         return 2
     return RELEASE if RECORDS in known else 3
 
@@ -257,8 +269,9 @@ def _dataset_options(
         )
     options = dict(recipe["dataset_options"])
     kind = f"datasets {recipe['dataset']}"
-    options = release_defaults(kind, _release_of_data(manifest)) | options
-    if recipe["dataset"] == "table" and STATISTICS in known:
+    if datasets.is_built_in(recipe["dataset"]):
+        options = release_defaults(kind, _release_of_data(manifest)) | options
+    if is_table(recipe["dataset"]) and STATISTICS in known:
         options["statistics"] = known[STATISTICS]["columns"]
     options |= _locate_files(folder, known)
     takes = declared_settings(datasets.get(recipe["dataset"]))

@@ -80,6 +80,7 @@ from dfl_unlearn.simulation.folder.data_manifest import (
     data_entry,
     extract_stored_features,
     mark_forgotten,
+    mark_rescaled,
     rebuild_raw_data,
     restore_peer_and_class_order,
     verified_data,
@@ -471,6 +472,7 @@ def _read_initial_data_and_model(
 ) -> tuple[PeerData, FlatModel]:
     if RETAINED in manifest["data"]:
         data = read_retained_data(folder, manifest, data, error)
+        data = mark_rescaled(data, manifest)
         return data, read_model(folder, manifest, model, data)
     if data is None:
         raw = rebuild_raw_data(folder, manifest)

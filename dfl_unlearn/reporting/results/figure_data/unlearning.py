@@ -93,7 +93,7 @@ def _default_panels(view: ResultsView) -> tuple[str, list[PeerPanel]]:
     names = [TRIGGER] if any(map(_forgets_poison, view.outcomes)) else []
     names += [CLASS, "contains", f"forget-{score}", "mia-reference-auc"]
     names += ["parameter-distance", f"test-{score}"]  # edges have no forget set
-    for name in names:
+    for name in filter(metrics.is_built_in, names):
         tables = view.measured((name,))
         lacking = view.given is not None and not _panels(view, name, tables)
         if lacking and name != "contains":  # generating answers is slow

@@ -1,0 +1,123 @@
+"""The digests that versions 0.2.0 to 0.4.0 recorded for a user's objects.
+
+They covered every field of this package's classes, by position, and the notes of
+assumptions. ``released_classes.json`` holds both as they were, so that later fields and
+wordings do not change these digests. Neither it nor this module grows with a release.
+"""
+
+import copy
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass, fields, is_dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.experiment.sweeps.user_code_digest import (
+    Digester,
+    data_identifiers,
+    is_generated,
+    our_fields,
+    source_positions,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.registry import is_ours
+
+VERSIONS = ("0.4.0", "0.3.0", "0.2.0")
+
+
+class ReleasedDigester(Digester):
+    """Hashes as one of ``VERSIONS`` did.
+
+    A later field counts if it is set, so a changed program never gets the old digest.
+    With ``frozen_notes``, assumptions have the notes of that time.
+    """
+
+    reads_sparse_arrays = False
+
+    def __init__(
+        self, package: str, weights: bool, *, version: str, frozen_notes: bool
+    ) -> None:
+        """Store the version."""
+        super().__init__(package, weights)
+        self._version = version
+        self._notes = _released()["notes"] if frozen_notes else {}
+
+    def field_parts(self, value: Any) -> Iterator[object]:
+        """Yield the values of a dataclass's fields, without their names."""
+        kind = type(value)
+        later = self._later_fields(kind)
+        ours = is_ours(kind)
+        for each in fields(value):
+            held = getattr(value, each.name, None)
+            key = f"{kind.__qualname__}.{each.name}" if ours else ""
+            if key in _released()["ignored"]:
+                continue
+            optional = each.name in later or key in _released()["only if set"]
+            if optional and not self.is_stated(value, each):
+                continue
+            if isinstance(value, Assumption) and each.name == "note":
+                about = f"{value.name}: {value.state}"
+                held = self._notes.get(about, held)
+                held = self._notes.get(f"{about} in {self._version}", held)
+            elif isinstance(value, PeerData) and each.name == "origin":
+                held = source_positions(value)
+            yield held
+        if isinstance(value, PeerData):
+            yield from data_identifiers(value)
+
+    def is_unset(self, model: FlatModel, name: str) -> bool:
+        """Return whether an attribute is a later one, and has its default."""
+        is_later = name not in _released()["model attributes"].split()
+        return is_later and super().is_unset(model, name)
+
+    def members(self, kind: type) -> dict[str, Any]:
+        """Return a class's members, with generated methods for the earlier fields."""
+        members = dict(vars(kind))
+        if not is_dataclass(kind) or not (later := self._later_fields(kind)):
+            return members
+        earlier = _without_fields(kind, later)
+        self._known[id(earlier)] = earlier, "cycle"  # its methods refer to it
+        return {
+            name: vars(earlier).get(name, member) if is_generated(member) else member
+            for name, member in members.items()
+        }
+
+    def _later_fields(self, kind: type) -> set[str]:
+        """Return the fields that this package has given a class since the version."""
+        names = our_fields(kind)
+        if not names:
+            return set()
+        base = next(x for x in kind.__mro__ if is_ours(x) and is_dataclass(x))
+        # Classes of several modules may share a name.
+        namesakes = _released()["fields"].get(base.__qualname__, ())
+        candidates = (names - set(known.split()) for known in namesakes)
+        later = min(candidates, key=len, default=set())
+        for version in VERSIONS[: VERSIONS.index(self._version)]:
+            added = _released()["added in"][version].get(base.__qualname__, "")
+            later |= names & set(added.split())
+        return later
+
+
+def _without_fields(kind: Any, names: set[str]) -> type:
+    """Return a dataclass with the name and options of ``kind``, and fewer fields."""
+    kept = [each for each in fields(kind) if each.name not in names]
+    namespace: dict[str, Any] = {each.name: copy.copy(each) for each in kept}
+    namespace["__annotations__"] = {each.name: each.type for each in kept}
+    for name in ("__module__", "__qualname__", "__post_init__"):
+        if hasattr(kind, name):
+            namespace[name] = getattr(kind, name)
+    options = {
+        name: getattr(kind.__dataclass_params__, name)
+        for name in ("eq", "order", "unsafe_hash", "frozen")
+    }
+    earlier: type = dataclass(**options)(type(kind.__name__, (), namespace))
+    return earlier
+
+
+@cache
+def _released() -> Any:
+    text = Path(__file__).with_name("released_classes.json").read_text("utf-8")
+    return json.loads(text)

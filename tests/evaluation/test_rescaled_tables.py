@@ -1,0 +1,69 @@
+"""Models under two scalings of a table are never mixed."""
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from torch import nn
+
+import dfl_unlearn as dfl
+from dfl_unlearn.errors import UnsupportedRequestError
+
+REQUEST = dfl.ForgetRequest.whole_peer(0)
+
+
+def rows():
+    rng = np.random.default_rng(3)
+    site = np.repeat([0, 1, 2], [70, 50, 40])
+    a, b = rng.normal(5 * site, 1 + site), rng.normal(20 - 3 * site, 4)
+    return pd.DataFrame({"a": a, "b": b, "site": site, "y": 900 + a - b / 2})
+
+
+def trained(model="linear", table=None, **options):
+    data = dfl.PeerData.from_table(table or rows(), "y", peer="site")
+    return dfl.simulate("path", data, model, rounds=20, **options)
+
+
+def test_the_distance_is_that_of_the_same_function_under_the_new_statistics():
+    outcome = dfl.compare(trained(), REQUEST, ["fine-tune"]).outcomes[0]
+    reference = outcome.reference
+    table = reference.data.preprocessing
+    assert table.statistics["y"] != outcome.data.preprocessing.statistics["y"]
+    # Recover the parameters from predictions, by least squares on the new inputs.
+    inputs = np.c_[table.transform(rows()).double(), np.ones(len(rows()))]
+    module = outcome.module(1, preprocess=True).double()
+    targets = module(rows()).detach().numpy().ravel() - table.statistics["y"][0]
+    ours = np.linalg.lstsq(inputs, targets, rcond=None)[0]
+    theirs = reference.state.params[1].numpy()
+    expected = np.linalg.norm(ours - theirs) / np.linalg.norm(theirs)
+    distances = dfl.metrics.get("parameter-distance")(dfl.EvaluationView.of(outcome))
+    assert float(distances[1]) == pytest.approx(expected, rel=1e-3)
+
+
+def test_a_model_that_cannot_be_converted_has_no_distance():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Tanh(), nn.Linear(2, 1))
+    outcome = dfl.compare(trained(model), REQUEST, ["fine-tune"]).outcomes[0]
+    with pytest.raises(UnsupportedRequestError, match="statistics"):
+        dfl.evaluate(outcome, ["parameter-distance"])
+
+
+@pytest.mark.parametrize("protocol", ["retrain", "fine-tune"])
+def test_a_module_warns_exactly_if_it_takes_other_inputs(protocol, tmp_path, caplog):
+    rows().to_csv(tmp_path / "rows.csv", index=False)
+    run = trained(table=tmp_path / "rows.csv", folder=tmp_path / "run")
+
+    def warns(source, preprocess=False):
+        caplog.clear()
+        source.module(1, preprocess=preprocess)
+        return "outcome.data.test.inputs" in caplog.text
+
+    outcome = dfl.unlearn(run, REQUEST, protocol, reference=True)
+    assert not warns(run)
+    assert not warns(dfl.load_run(run.folder))
+    committed = dfl.commit_outcome(outcome)
+    sources = [outcome, outcome.reference, committed, dfl.load_run(run.folder)]
+    committed.erase()
+    for source in (*sources, dfl.load_run(run.folder)):
+        assert warns(source) == warns(source, None) == (protocol == "retrain")
+        assert not warns(source, True)

@@ -1,0 +1,185 @@
+"""A name or an option that a release adds leaves earlier programs as they were."""
+
+import json
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pandas as pd
+import pytest
+import torch
+
+import dfl_unlearn as dfl
+from dfl_unlearn._core import settings_serialization as serialization
+from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.audits.references.experiment_interface import audits
+from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
+from dfl_unlearn.experiment.sweeps.plan_file import with_folder_version_defaults
+from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.unlearning.contracts import baselines, unlearners
+from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
+
+ALL = {**REGISTRIES, "plots": plots, "audits": audits}
+RESERVED = json.loads(
+    (Path(dfl.__file__).parent / "_core/reserved_names.json").read_text()
+)
+DATA = {"use": "gaussian-classes", "per_class": 20, "dim": 4}
+REQUEST = dfl.ForgetRequest.samples(1, [0, 2, 5])
+
+
+@pytest.fixture(autouse=True)
+def own_registries(monkeypatch):
+    for registry in (*ALL.values(), unlearners):
+        registry.names()
+        for table in ("_entries", "_built_in", "_names"):
+            monkeypatch.setattr(registry, table, dict(getattr(registry, table)))
+    added = set(ADDED_NAMES)
+    yield
+    ADDED_NAMES.intersection_update(added)
+
+
+def entry_of(module):
+    def entry():
+        """Do nothing."""
+
+    entry.__module__ = module
+    return entry
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainOn:
+    def unlearn(self, run, request, rng):
+        peers = dfl.ProtocolContext(self, run, request)
+        peers.train(1)
+        return peers.outcome()
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("kind", ALL)
+def test_a_new_built_in_name_yields_to_the_user(kind, order):
+    registry = ALL[kind]
+    for module in ["script", "dfl_unlearn.later"][::order]:
+        registry.register("new")(entry_of(module))
+    assert registry.get("new").__module__ == "script"
+    assert registry.get("builtin-new").__module__ == "dfl_unlearn.later"
+    with pytest.raises(InvalidArgumentError, match="unique"):
+        registry.register("new")(entry_of("another_script"))
+
+
+@pytest.mark.parametrize("kind", ALL)
+def test_only_the_names_of_the_first_release_are_refused(kind):
+    registry, refused = ALL[kind], set()
+    for name in filter(registry.is_built_in, registry.names()):
+        try:
+            registry.register(name)(entry_of("script"))
+        except InvalidArgumentError:
+            refused.add(name)
+    assert refused == set(RESERVED.get(kind, "").split())
+
+
+@pytest.mark.parametrize("name", ["fast-retrain", "fed-osd"])
+def test_both_protocols_of_one_name_are_stored_as_themselves(name):
+    built_in = unlearners.build(name)
+    dfl.protocols.register(name)(TrainOn)
+    assert unlearners.build(name) == TrainOn()
+    for protocol in (built_in, TrainOn()):
+        assert protocol_of(form_of(protocol)) == protocol
+
+
+@pytest.mark.long
+def test_a_study_never_calls_a_user_s_entry_in_place_of_ours(tmp_path):
+    for kind, registry in ALL.items():
+        later = set(registry.names()) - set(RESERVED.get(kind, "").split())
+        for name in filter(registry.is_built_in, later):
+            # It takes no argument, so any call fails.
+            registry.register(name)(dfl.measures(default=False)(entry_of("script")))
+    pd.DataFrame({"x": range(90), "y": [0, 1] * 45}).to_csv(tmp_path / "rows.csv")
+    data = dfl.PeerData.from_table(tmp_path / "rows.csv", "y", peers=3)
+    dfl.simulate("path", data, "logistic", rounds=3, folder=tmp_path / "run")
+    run = dfl.load_run(tmp_path / "run")
+    result = dfl.compare(run, REQUEST, ["newton-fisher", dfl.FastRetrain()])
+    assert "builtin-fast-retrain" in str(result)
+    assert result.plot().axes
+    assert result.write_report(tmp_path / "report.html").is_file()
+
+
+@pytest.mark.long
+def test_a_user_s_dataset_called_table_gets_none_of_our_options(tmp_path):
+    @datasets.register("table")
+    def table(size: int = 20):
+        return datasets.build("gaussian-classes", per_class=size)
+
+    base = {"data": {"use": "table"}, "topology": {"use": "ring", "n": 3}}
+    sweep = dfl.Sweep(base=base, axes={"training.rounds": [2]})
+    for _ in range(2):
+        dfl.run_sweep(sweep, tmp_path, jobs=1)
+    (case,) = (tmp_path / "cases").iterdir()
+    assert dfl.load_run(case).state.round == 2
+
+
+@pytest.mark.long
+def test_a_benchmark_keeps_the_names_that_it_gave_to_objects(tmp_path):
+    def spread(view):
+        return view.state.params.std(dim=1)
+
+    def finished_cases():
+        dfl.benchmark(
+            "ring",
+            DATA,
+            peers=3,
+            request=REQUEST,
+            protocols=[TrainOn()],
+            metrics=[spread],
+            seeds=[0],
+            rounds=3,
+            folder=tmp_path,
+            jobs=1,
+        )
+        return {x: x.stat().st_mtime_ns for x in tmp_path.glob("*/*/case.json")}
+
+    before = finished_cases()
+    del dfl.protocols._entries["train-on"], dfl.metrics._entries["spread"]
+    baselines.register("train-on")(entry_of("dfl_unlearn.later"))
+    dfl.metrics.register("spread")(entry_of("dfl_unlearn.later"))
+    assert finished_cases() == before != {}
+
+
+@pytest.mark.long
+def test_a_file_without_a_new_option_means_the_old_algorithm(monkeypatch, tmp_path):
+    stored = form_of(dfl.FineTune())
+    base = {"data": DATA, "topology": {"use": "ring", "n": 3}, "forget": [REQUEST]}
+    base["unlearning"] = ["fine-tune"]
+    sweep = dfl.Sweep(base=base, axes={"training.rounds": [2]})
+    dfl.run_sweep(sweep, tmp_path, jobs=1)
+
+    @dataclass(frozen=True, kw_only=True)
+    class FineTune(dfl.FineTune):
+        __module__ = dfl.FineTune.__module__
+        solver: str = "new"
+
+    def planned(last_release):
+        old = {"FineTune": {"solver": "old"}}
+        with monkeypatch.context() as patch:
+            patch.setitem(serialization.CHANGED_DEFAULTS, last_release, old)
+            assert protocol_of(stored) == FineTune(solver="old")
+            assert form_of(FineTune(solver="old")) == stored
+            assert form_of(FineTune()) == stored | {"solver": "new"}
+            (case,) = with_folder_version_defaults(tmp_path, sweep).cases()
+        finished = (tmp_path / "cases" / case.name).is_dir()
+        return case.experiment.unlearning[0].solver, finished
+
+    dfl.protocols.replace("fine-tune", FineTune)
+    assert planned(serialization.RELEASE) == ("old", True)
+    assert planned(serialization.RELEASE - 1) == ("new", False)
+
+
+@pytest.mark.parametrize("model", ["logistic", "mlp"])
+def test_fast_retrain_has_the_same_solver_in_a_run_of_the_first_release(model):
+    data = dfl.PeerData.load("gaussian-classes", peers=4, partition="dirichlet")
+    run = dfl.simulate("path", data, model, rounds=3)
+    now, first = (
+        dfl.unlearn(each, REQUEST, dfl.FastRetrain(hops=9))
+        for each in (run, replace(run, keyed=False))
+    )
+    assert torch.equal(now.state.params, first.state.params)
