@@ -23,6 +23,9 @@ HERE = Path(__file__).parent
 PARTS = ("engine", "evaluation", "reporting", "unlearning")
 sys.path[:0] = [str(HERE), *(str(HERE / part) for part in PARTS)]
 
+QUICK = set((HERE / "quick.txt").read_text().splitlines())
+QUICK_PATHS = tuple(line for line in QUICK if line.endswith(("/", ".py")))
+
 # Modules outside tests/flower that train with Flower.
 WITH_FLOWER = {
     "test_cli_flower",
@@ -39,7 +42,7 @@ settings.load_profile("untimed")
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Derive the marks ``long`` and ``slow`` from the other marks."""
+    """Derive the marks ``long``, ``slow``, ``alone`` and ``readme``."""
     covered = defaultdict(set)
     for item in items:
         if any(map(item.get_closest_marker, ("ray", "browser", "data"))):
@@ -51,6 +54,21 @@ def pytest_collection_modifyitems(items):
             if seen and values <= seen:
                 item.add_marker(pytest.mark.slow)
             seen |= values | {"ran"}
+        if item.nodeid.startswith("tests/cluster/"):
+            item.add_marker(pytest.mark.alone)
+        if is_in_readme_command(item):
+            item.add_marker(pytest.mark.readme)
+
+
+def is_in_readme_command(item):
+    """A path in quick.txt stands for its quick tests; a named test may be long."""
+    marks = {mark.name for mark in item.iter_markers()}
+    if marks & {"slow", "chaos"}:
+        return False
+    function = item.nodeid.partition("[")[0]
+    if function in QUICK or item.nodeid in QUICK:
+        return True
+    return "long" not in marks and function.startswith(QUICK_PATHS)
 
 
 def parameter_values(callspec, names):

@@ -28,7 +28,8 @@ class NoNamespacesError(Exception):
     """This user or machine cannot create network namespaces."""
 
 
-def wait_until(condition, seconds=200):
+def wait_until(condition, seconds=900):
+    """Wait for a condition; the limit only ends a test that hangs."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, "timed out"

@@ -153,7 +153,9 @@ def test_the_readme_has_two_shell_commands_one_line_each():
         assert command.startswith("python3 -m venv .venv && ")
         assert "-c constraints.txt" in command
     assert first.endswith(".venv/bin/dfl-unlearn demo\n")
-    assert second.endswith(".venv/bin/python -m pytest -n 2 --dist worksteal\n")
+    assert second.endswith(
+        ".venv/bin/python -m pytest -n 2 --dist worksteal @tests/quick.txt\n"
+    )
 
 
 def table_rows(path, column):

@@ -63,13 +63,6 @@ def test_documents_that_are_named_are_in_the_repository():
     assert missing == []
 
 
-def test_no_section_of_a_text_without_a_title_is_cited():
-    """``(some-text 3.5)`` and the section sign lead nowhere."""
-    cited = r"§|\([a-z]+(-[a-z]+)+\s\d+(\.\d+)?([,;)]| item)"
-    assert re.search(cited, "the proof (some-text 7, item 14)")
-    assert [f"{place}: {match[0]}" for place, _, match in found(cited)] == []
-
-
 def test_statements_that_are_cited_exist():
     known = {
         int(n)

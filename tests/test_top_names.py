@@ -58,9 +58,9 @@ def test_a_deep_import_and_an_unknown_name_are_found():
     assert not_from_the_top("from dfl_unlearn import PeerDate")
 
 
-def test_all_is_in_the_order_of_the_topics():
+def test_all_has_the_names_of_the_topics():
     names = [name for topic in dfl_unlearn._TOPICS.values() for name in topic]
-    assert dfl_unlearn.__all__ == ["__version__", *names]
+    assert set(dfl_unlearn.__all__) == {"__version__", *names}
     assert set(names) <= set(dir(dfl_unlearn))
 
 

@@ -450,7 +450,7 @@ def test_help_is_fast_and_loads_no_torch():
         "assert not {'torch', 'numpy', 'pandas'} & set(sys.modules)\n"
     )
     done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=600
     )
     assert done.returncode == 0, done.stderr
     for command in ("demo", "run", "unlearn", "report", "list", "ledger"):

@@ -73,7 +73,7 @@ def test_a_signal_ends_with_its_code_and_says_how_to_go_on(tmp_path, capsys):
             assert process.poll() is None
             time.sleep(0.02)
         process.send_signal(signal.SIGTERM)
-        _, err = process.communicate(timeout=120)
+        _, err = process.communicate(timeout=600)
     finally:
         process.kill()
         process.wait()

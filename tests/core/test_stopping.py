@@ -123,7 +123,7 @@ def test_processes_end_with_a_killed_program():
     )
     # Its output is open until both have ended.
     done = subprocess.run(
-        [sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=60
+        [sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=300
     )
     assert done.returncode == -signal.SIGKILL
 

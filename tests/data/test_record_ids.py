@@ -190,3 +190,11 @@ def test_a_table_says_if_it_reads_two_spellings_as_one_id(caplog):
     assert "one record" not in caplog.text
     from_table({"code": ["a", "a ", "b", "c"] * 10}, id="code")
     assert "one record" in caplog.text
+
+
+def test_a_split_by_id_gives_every_peer_an_equal_share():
+    rows = np.arange(4000)
+    table = pd.DataFrame({"x": np.sin(rows), "y": rows % 2, "person": rows})
+    data = PeerData.from_table(table, "y", id="person", split="by_id", peers=8)
+    # A peer's size is binomial with mean 400 and standard deviation 19.
+    assert np.abs(data.sizes - 400).max() < 5 * 19, data.sizes

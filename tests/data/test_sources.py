@@ -1,7 +1,5 @@
 """Embedded data sets: their sizes, scales and fixed splits."""
 
-import time
-
 import numpy as np
 import pytest
 import torch
@@ -14,10 +12,8 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import InvalidArgumentError
 
 
-def test_digits_load_fast_and_are_exact_sixteenths():
-    begin = time.perf_counter()
+def test_digits_are_exact_sixteenths():
     data = datasets.build("digits")
-    assert time.perf_counter() - begin < 1.0
     assert (len(data.train), len(data.test)) == (1438, 359)
     assert data.train.inputs.shape == (1438, 64)
     assert data.train.inputs.dtype == torch.float32

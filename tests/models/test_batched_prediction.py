@@ -7,6 +7,7 @@ import torch
 
 from dfl_unlearn import RngTree, zoo
 from dfl_unlearn.models.sequential import batched_prediction
+from dfl_unlearn.models.sequential.batched_prediction import _dense_product
 
 
 def case(name, density, classes=10):
@@ -47,3 +48,10 @@ def test_a_diverged_weight_gives_nan_even_for_a_zero_input():
     found = model.predict_all(params, inputs)
     assert found[3].isnan().all()
     assert found.isnan().sum() == found[3].numel()
+
+
+@pytest.mark.filterwarnings("error")
+def test_an_invalid_product_gives_nan_without_a_warning():
+    features = torch.tensor([[0.0, 1.0], [2.0, 1.0]])
+    product = _dense_product(features, torch.tensor([[torch.inf, 1.0]]))
+    assert product.isnan().tolist() == [[True], [False]]

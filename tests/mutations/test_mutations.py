@@ -45,6 +45,7 @@ AUDITED = {"noise / 20", "noise reused in two releases", "one stream for two pee
     ],
     ids=lambda bug: bug.name,
 )
+@pytest.mark.long
 def test_a_planted_bug_is_found(bug):
     assert not bug.fires(0)
     with bug.plant():

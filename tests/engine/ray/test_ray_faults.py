@@ -92,6 +92,7 @@ def test_a_run_takes_over_the_workers_of_the_one_before(session):
 
 
 @pytest.mark.ray
+@pytest.mark.alone
 def test_no_finished_block_for_too_long_ends_the_run(session, tmp_path):
     stopped = []
 
@@ -123,6 +124,7 @@ def test_no_finished_block_for_too_long_ends_the_run(session, tmp_path):
 
 @pytest.mark.ray
 @pytest.mark.slow
+@pytest.mark.alone
 def test_a_late_worker_is_replaced(session):
     def stop():
         os.kill(worker_processes()[-1].pid, signal.SIGSTOP)
