@@ -173,6 +173,7 @@ JOBS = (
         small=overrides(width=64, steps=200),
         whole=("methods",),
     ),
+    job("graph_forgetting", "table.csv"),
     job("mnist_forgetting", "table.csv"),
     job(
         "one_shot",

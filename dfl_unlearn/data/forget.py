@@ -8,7 +8,7 @@ requests. Resolving a request replaces ids and labels by indices, so none are st
 
 import numbers
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
 from typing import Any, Literal, TypedDict, Unpack, cast, get_args
 from weakref import WeakKeyDictionary
@@ -17,6 +17,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn._core import peer_names, validate
+from dfl_unlearn.data.graph_requests import (
+    parsed_items,
+    stated_items,
+    with_node_indices,
+    with_owners,
+)
 from dfl_unlearn.data.labels import Value
 from dfl_unlearn.data.peer_data import REMOVED, PeerData, TensorBatch
 from dfl_unlearn.data.record_lookup import (
@@ -50,6 +56,13 @@ _RECORDS = ("records",)
 """``coalesced`` of a resolved request for records that several peers own."""
 
 
+class _OmittedPeer(int):
+    """Peer 0, which holds a single model's graph, unless a run has other owners."""
+
+
+_OMITTED = _OmittedPeer(0)
+
+
 class RequestOptions(TypedDict, total=False):
     """Fields that every kind of request may set."""
 
@@ -74,7 +87,8 @@ class ForgetRequest:
             nodes. Empty for ``peer`` and ``edges``, and until ``resolve`` fills it in.
         class_id: Index of the class to forget, for kind ``class``.
         label: That class's label instead, until ``resolve`` looks it up.
-        ids: The records to forget, until ``resolve`` looks them up.
+        ids: The records to forget, until ``resolve`` looks them up. For a graph, the
+            names of nodes; until then, ``items`` and ``edges`` count in this list.
         test_items: The test samples of these records, as indices into ``test_owner``.
         fraction: Fraction of the peer's samples, in (0, 1], for ``samples`` without
             indices.
@@ -89,13 +103,15 @@ class ForgetRequest:
         request_id: Name used on disk and in noise keys; empty until assigned.
         coalesced: Ids of the requests that ``coalesce`` merged into this one. The kind
             is then ``samples``, and the forget set may have several owners.
-        edges: Edges of the owner's graph as pairs ``(u, v)`` with u < v, ascending.
+        edges: Edges of the graph as pairs ``(u, v)`` with u < v, ascending.
         feature_dims: For ``node_features``, the dimensions to forget, ascending; None
             means all.
         departure: For ``peer``: with ``relay`` the peer keeps forwarding other peers'
             models; with ``leave`` it is removed from the topology with its edges.
         selection: ``given``, or the constructor (``records``, ``poisoned``,
             ``each_peer``) of a request whose owners are yet to be looked up.
+        any_owner: Whether ``resolve`` is to look up the owners of a graph request.
+        by_index: Whether its numbers are known to be indices, and not names.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest
@@ -121,6 +137,8 @@ class ForgetRequest:
     label: Value | None = None
     ids: tuple[str, ...] = ()
     test_items: tuple[int, ...] = ()
+    any_owner: bool = field(default=False, compare=False, metadata={"derived": True})
+    by_index: bool = field(default=False, compare=False, metadata={"derived": True})
 
     def __post_init__(self) -> None:
         """Validate everything that does not depend on the data."""
@@ -141,7 +159,7 @@ class ForgetRequest:
             validate.integer(test_items=item, at_least=0)
         if self.selection == "records":
             object.__setattr__(self, "ids", validated_ids(self.ids))
-        elif self.ids:
+        elif self.ids and not self.about_graph:
             raise InvalidArgumentError(
                 f"ids: must be left out for selection {self.selection!r}, got "
                 f"{len(self.ids)}; use ForgetRequest.records"
@@ -169,7 +187,8 @@ class ForgetRequest:
             )
         self._check_fields_match_kind()
         for peer, rows in zip(self.peers, self.items, strict=False):
-            if not self.is_held_out:
+            only_edges = not rows and self.kind == "subgraph" and any(self.items)
+            if not (self.is_held_out or only_edges):
                 _check_indices(peer, rows)
 
     def _check_fields_match_kind(self) -> None:
@@ -206,7 +225,8 @@ class ForgetRequest:
                 f"got {validate.safe_repr(self.coalesced)} with kind {self.kind!r}; "
                 "use coalesce"
             )
-        if self.kind != "class" and len(self.peers) != 1 and not self.coalesced:
+        several = self.coalesced or (self.about_graph and self.peers)
+        if self.kind != "class" and len(self.peers) != 1 and not several:
             raise InvalidForgetSetError(
                 f"peers: must be one peer for kind {self.kind!r}, got "
                 f"{validate.safe_repr(self.peers)}; send one request per peer"
@@ -465,21 +485,25 @@ class ForgetRequest:
     @classmethod
     def graph(
         cls,
-        peer: int | str = 0,
+        peer: int | str | None = _OMITTED,
         *,
-        nodes: Iterable[int] | None = None,
-        edges: Iterable[Sequence[int]] | None = None,
+        nodes: Iterable[Any] | None = None,
+        edges: Iterable[Any] | None = None,
+        by: Literal["name", "index"] | None = None,
         features: Literal["all"] | Iterable[int] | None = None,
         **options: Unpack[RequestOptions],
     ) -> "ForgetRequest":
-        """Create a request to forget parts of a peer's graph.
+        """Create a request to forget parts of a graph.
 
         Args:
-            peer: The owner, by index or vertex name.
-            nodes: Nodes to forget, with their edges, features and labels, by their
-                indices in the whole graph.
-            edges: Edges to forget, as node pairs in any order. May be combined with
-                ``nodes``.
+            peer: The one owner, by index or vertex name. If it is left out, the owners
+                are looked up, and edges between peers are skipped with a warning.
+            nodes: Nodes to forget, with their edges, features and labels.
+            edges: Edges to forget, as node pairs in any order, or as an array of shape
+                ``(2, K)`` with K other than 2. May be combined with ``nodes``.
+            by: Whether nodes are given by the ``name`` that they have in NetworkX, or
+                by their ``index`` in the whole graph. With None, numbers are indices,
+                with a warning if they are also the names of other nodes.
             features: Forget only the features of ``nodes``: ``"all"``, or the indices
                 of some dimensions.
             **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
@@ -512,8 +536,14 @@ class ForgetRequest:
         elif edges is not None:
             kind = "edges" if nodes is None else "subgraph"
         dims = None if features is None or features == "all" else features
+        any_owner = peer is None or peer is _OMITTED
+        peer = 0 if peer is None else peer
+        nodes, edges, names = parsed_items(nodes, edges, by)
         return cls(
             kind=kind,
+            ids=names,
+            any_owner=any_owner,
+            by_index=by == "index",
             peers=_sorted_owners(peer),
             items=() if nodes is None else (validated_sorted_indices(peer, nodes),),
             edges=() if edges is None else sorted_edges(edges),
@@ -565,6 +595,11 @@ class ForgetRequest:
         return self.kind in get_args(GraphKind)
 
     @property
+    def nodes(self) -> tuple[int, ...]:
+        """The ``items`` of all owners of a graph request, ascending."""
+        return tuple(sorted(chain(*self.items))) if self.about_graph else ()
+
+    @property
     def names(self) -> tuple[str, ...]:
         """Owners that are given by name and not yet looked up."""
         return tuple(str(peer) for peer in self.peers if isinstance(peer, str))
@@ -573,7 +608,7 @@ class ForgetRequest:
     def is_resolved(self) -> bool:
         """Whether owners and indices are known; ``resolve`` also validates them."""
         known = self.kind in ("peer", "edges") or bool(self.items) or self.is_nothing
-        named = bool(self.names) or self.label is not None
+        named = bool(self.names or self.ids) or self.label is not None
         return known and not named and self.selection == "given"
 
     @property
@@ -661,6 +696,9 @@ class ForgetRequest:
             return replace(
                 self, class_id=class_with_label(data, self.label), label=None
             )
+        if self.about_graph and self.ids:
+            count = len(self._node_owner(data))
+            return with_node_indices(self, data.node_names, count)
         if self.selection != "records":
             return self
         if data.ids is not None:
@@ -761,23 +799,16 @@ class ForgetRequest:
         return resolved
 
     def _resolve_on_graph(self, data: PeerData) -> "ForgetRequest":
-        """Check that the requester holds the nodes, and mark those in the test set."""
-        owner, peer = self._node_owner(data), self.requester
-        data.check_peer(peer)
-        for node in chain(*self.items, *self.edges):
-            if not 0 <= node < len(owner):
-                raise InvalidForgetSetError(
-                    f"nodes: must be in 0..{len(owner) - 1}, got {node}; this graph "
-                    f"has {len(owner)} nodes"
-                )
-            if owner[node] != peer:
-                raise InvalidForgetSetError(
-                    f"nodes: must belong to peer {peer}, got node {node} of peer "
-                    f"{owner[node]}; send one request per owner, and none for edges "
-                    "between peers, on which no peer trains"
-                )
+        """Look up or check the owners of the nodes, and mark those in the test set."""
+        owner = self._node_owner(data)
+        data.check_peer(self.requester)
+        owned = with_owners(self, owner)
+        for peer in owned.peers:
+            data.check_peer(peer)
         tests = np.flatnonzero(data.test_owners != REMOVED)
-        return replace(self, test_items=tuple(tests[self._deletes(data.test)].tolist()))
+        return replace(
+            owned, test_items=tuple(tests[self._deletes(data.test)].tolist())
+        )
 
     def _node_owner(self, data: PeerData) -> NDArray[np.int64]:
         """Return the owner of each node; reject data that are not nodes."""
@@ -791,7 +822,7 @@ class ForgetRequest:
 
     def _deletes(self, nodes: TensorBatch) -> NDArray[np.bool_]:
         """Return which nodes of a batch a graph request deletes."""
-        deleted = self.items[0] if self.kind in ("nodes", "subgraph") else ()
+        deleted = self.nodes if self.kind in ("nodes", "subgraph") else ()
         return np.isin(nodes.inputs[:, 0].numpy(), deleted)
 
     def mask(self, data: PeerData) -> NDArray[np.bool_]:
@@ -806,7 +837,7 @@ class ForgetRequest:
         """
         if self.about_graph:
             self._node_owner(data)
-            return self._deletes(data.store) & data.keep
+            return self.looked_up(data)._deletes(data.store) & data.keep
         request = self.looked_up(data)
         request = request if request.is_resolved else request.resolve(data)
         chosen = np.zeros(len(data.store), dtype=np.bool_)
@@ -818,6 +849,12 @@ class ForgetRequest:
             _check_index_range(data, peer, rows)
             chosen[data.rows(peer).start + np.asarray(rows)] = True
         return chosen & data.keep
+
+    def affected_rows(self, data: PeerData) -> NDArray[np.int64]:
+        """Return the samples whose losses a resolved request removes or may change."""
+        if self.about_graph:  # a node's output depends on its owner's other nodes
+            return np.flatnonzero(np.isin(data.owner, self.peers) & data.keep)
+        return np.flatnonzero(self.mask(data))
 
     def size(self, data: PeerData) -> int:
         """Return the number m of samples to forget; see ``mask``."""
@@ -1090,7 +1127,8 @@ def _format_request_call(request: ForgetRequest) -> str:
             given = [f"label={validate.safe_repr(request.label)}"]
         given += [f"peers={_abbreviate_list(owners)}"] if owners else []
     elif request.about_graph:
-        name, given = "graph", [owner, *_format_graph_arguments(request)]
+        stated = [] if request.any_owner or len(owners) > 1 else [owner]
+        name, given = "graph", [*stated, *_format_graph_arguments(request)]
     elif request.fraction is not None:
         name, given = "samples", [owner, f"fraction={request.fraction:g}"]
         given += [f"seed={request.seed}"] if request.seed else []
@@ -1116,8 +1154,9 @@ _OPTIONS = {
 
 
 def _format_graph_arguments(request: ForgetRequest) -> list[str]:
-    given = [f"nodes={_abbreviate_list(request.items[0])}"] if request.items else []
-    given += [f"edges={_abbreviate_list(request.edges)}"] if request.edges else []
+    nodes, edges = stated_items(request)
+    given = [f"nodes={_abbreviate_list(map(repr, nodes))}"] if nodes else []
+    given += [f"edges={_abbreviate_list(edges)}"] if edges else []
     if request.kind == "node_features":
         dims = request.feature_dims
         given.append(f"features={'all' if dims is None else _abbreviate_list(dims)!s}")

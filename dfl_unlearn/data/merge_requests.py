@@ -32,8 +32,8 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
     for one in requests:
         if one.about_graph:
             raise UnsupportedRequestError(
-                f"requests: must be about samples to be coalesced, got {one!r}; send "
-                "graph requests one after the other"
+                f"requests: must be about samples to be coalesced, got {one!r}; name "
+                "the nodes of all owners in one ForgetRequest.graph, without a peer"
             )
         if one.leaves:
             raise InvalidForgetSetError(

@@ -20,6 +20,8 @@ from dfl_unlearn.errors import InvalidForgetSetError
 
 Mask = NDArray[np.bool_]
 
+_USE_GRAPH = "to forget nodes, use ForgetRequest.graph(nodes=[...], by='name')"
+
 
 def validated_ids(ids: Any) -> tuple[str, ...]:
     """Return ids as texts, in the order given; distinct unless they may be a mask."""
@@ -132,6 +134,9 @@ def record_warnings(data: PeerData, ids: Sequence[str]) -> tuple[str, ...]:
             f"no peer trains or tests on {unused:,} of the "
             f"{counted(len(known), 'record')} named"
         )
+    if data.node_owner is not None:
+        counts = "records counts the training nodes peer by peer, and keeps their edges"
+        return (*warnings, f"{counts} and features; {_USE_GRAPH}")
     if records.ids is None:
         return (*warnings, records.caveat) if records.caveat else tuple(warnings)
     named = set(map(_loosely, ids))
@@ -222,6 +227,11 @@ def _known_keys(data: PeerData, ids: Sequence[str]) -> dict[str, Any]:
     rows = max(records.rows, int(data.origin.max()) + 1)
     positions = {x: _integer(x) for x in ids}
     if unknown := [x for x, k in positions.items() if k is None or not 0 <= k < rows]:
+        if data.node_owner is not None:
+            raise InvalidForgetSetError(
+                f"ids: must be positions among the training nodes, got "
+                f"{_quoted(unknown)}; {_USE_GRAPH}"
+            )
         raise InvalidForgetSetError(
             f"ids: must be positions in {records.name}, from 0 to {rows - 1}, got "
             f"{_quoted(unknown)}; to name records by a column, train with "

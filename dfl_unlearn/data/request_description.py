@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dfl_unlearn._core import peer_names, validate
 from dfl_unlearn._core.wording import counted, first_few
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.graph_requests import describe_items
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.record_lookup import (
     describe_held_out,
@@ -27,7 +28,9 @@ def describe_request(
     if request.selection == "poisoned":
         return "the poisoned samples"
     owners = "each peer in turn" if request.kind == "peer" else "all peers"
-    if request.peers:
+    if request.any_owner:
+        owners = "the graph"
+    elif request.peers:
         owners = describe_peers(request.peers, labels)
     if request.is_whole_peers and not peer_names.has_names(labels):
         return f"all data of peers {first_few(request.peers)}"
@@ -73,9 +76,10 @@ def describe_records(request: ForgetRequest, data: PeerData) -> dict[str, str]:
 
     Returns:
         ``records``, the ids and source rows of the forget set, and ``held out``, those
-        of the test samples; each only if there are any.
+        of the test samples; or a graph's ``nodes`` and ``edges``. Each is left out if
+        there are none.
     """
-    lines = {}
+    lines = describe_items(request, data.node_names) if request.about_graph else {}
     if not (request.is_nothing or request.is_held_out or request.about_graph):
         gone, ids = request.mask(data), data.ids
         text = describe_rows(data.origin[gone], data)

@@ -540,7 +540,10 @@ class TrainedRun:
         gone = request.mask(self.data)
         of_model = [model.condition if start else model.lasting_condition]
         if request.about_graph and isinstance(model, ModelOnGraph):
-            of_model = [*model.graph_conditions]
+            applied = model.removed[-1:] == (request,)
+            of_model = [
+                *(model if applied else model.without(request)).graph_conditions
+            ]
         of_steps = model.step_condition if steps else None
         initial = first_peers(data, self.joins[0].peer) if self.joins else data
         rows = len(initial.store)
@@ -556,7 +559,7 @@ class TrainedRun:
             *preprocessing_assumptions(data, gone, rows),
             *classes,
             *((UNDATED,) if dated and gone[rows:].any() else ()),
-            *self.refusals.conditions(np.flatnonzero(gone)),
+            *self.refusals.conditions(request.affected_rows(self.data)),
         )
 
     @property

@@ -10,6 +10,7 @@ from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.forget import Departure, ForgetRequest, Normalization, RowKind
 from dfl_unlearn.data.formats.id_list import read_ids
+from dfl_unlearn.data.graph_requests import stated_items
 from dfl_unlearn.data.poisoning import BackdoorSettings
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.evaluation.metrics import metrics
@@ -166,9 +167,10 @@ class RequestForm:
         reason: Free text, for information only.
         request_id: The request's name in the run folder.
         departure: For ``peer``: ``relay``, or ``leave`` the network.
-        nodes: For ``graph``, nodes of ``peer``; see ``ForgetRequest.graph``.
+        nodes: For ``graph``, nodes of ``peer`` or of any; see ``ForgetRequest.graph``.
         edges: Likewise, its edges.
         features: Likewise, the features of ``nodes``.
+        by: Likewise, ``name`` or ``index``.
     """
 
     kind: Literal[RowKind, "records", "each-peer", "poisoned", "graph"]
@@ -186,9 +188,10 @@ class RequestForm:
     label: str | int | None = None
     ids: tuple[str | int, ...] | None = None
     ids_file: str | None = None
-    nodes: tuple[int, ...] | None = None
-    edges: tuple[tuple[int, ...], ...] | None = None
+    nodes: tuple[int | str, ...] | None = None
+    edges: tuple[tuple[int | str, ...], ...] | None = None
     features: Literal["all"] | tuple[int, ...] | None = None
+    by: Literal["name", "index"] | None = None
 
     def build(self) -> ForgetRequest:
         """Return the request.
@@ -201,11 +204,11 @@ class RequestForm:
             "peer": {"peer" if self.peers is None else "peers"},
             "class": {"class_id" if self.label is None else "label", "peers"},
             "records": {"ids" if self.ids_file is None else "ids_file"},
-            "graph": {"peer", "nodes", "edges", "features"},
+            "graph": {"peer", "nodes", "edges", "features", "by"},
         }.get(self.kind, set())
         for name in (
             *("peer", "indices", "fraction", "class_id", "peers"),
-            *("label", "ids", "ids_file", "nodes", "edges", "features"),
+            *("label", "ids", "ids_file", "nodes", "edges", "features", "by"),
         ):
             if getattr(self, name) is not None and name not in belongs:
                 raise InvalidArgumentError(
@@ -238,16 +241,17 @@ class RequestForm:
             return ForgetRequest.poisoned(**options)
         if self.peers is not None:
             return ForgetRequest.whole_peers(self.peers, **options)
-        if self.peer is None:
-            raise InvalidArgumentError("peer: is missing; give its number or name")
         if self.kind == "graph":
             return ForgetRequest.graph(
                 self.peer,
                 nodes=self.nodes,
                 edges=self.edges,
                 features=self.features,
+                by=self.by,
                 **options,
             )
+        if self.peer is None:
+            raise InvalidArgumentError("peer: is missing; give its number or name")
         if self.kind == "peer":
             return ForgetRequest.whole_peer(self.peer, **options)
         return ForgetRequest.samples(
@@ -264,9 +268,11 @@ class RequestForm:
             kind = "graph"
         if request.selection != "given":
             kind = request.selection.replace("_", "-")
+        spans = request.any_owner or (request.about_graph and len(request.peers) > 1)
+        nodes, edges = stated_items(request)
         return cls(
             kind=kind,
-            peer=request.peers[0] if request.peers and not several else None,
+            peer=request.peers[0] if request.peers and not (several or spans) else None,
             indices=request.items[0] if kind == "samples" and not drawn else None,
             fraction=request.fraction,
             class_id=request.class_id,
@@ -278,9 +284,10 @@ class RequestForm:
             request_id=request.request_id,
             departure=request.departure,
             label=request.label,
-            ids=request.ids or None,
-            nodes=request.items[0] if kind == "graph" and request.items else None,
-            edges=request.edges or None,
+            ids=None if request.about_graph else request.ids or None,
+            nodes=nodes or None,
+            edges=edges or None,
+            by="index" if request.by_index else None,
             features=(request.feature_dims or "all")
             if request.kind == "node_features"
             else None,

@@ -7,7 +7,7 @@
 ``all``        all peers solve the normal equations together (``graph-editor``)
 =============  ==================================================================
 
-The owner computes on its own part of the graph. The methods' proofs concern one model
+Each owner computes on its own part of the graph. The methods' proofs concern one model
 that was trained on one graph, so only ``all`` can have a certificate.
 """
 
@@ -20,6 +20,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.graph_requests import part_of_owner
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.personal_state import OPERATORS, PINNED, personalized_params
 from dfl_unlearn.engine.run_events import CORRECTS
@@ -38,7 +39,6 @@ from dfl_unlearn.graph.methods.idea import Idea
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.models import GraphModel
 from dfl_unlearn.graph.networks.ridge import (
-    Ridge,
     RidgeState,
     ridge_sufficient_statistics,
 )
@@ -46,6 +46,7 @@ from dfl_unlearn.graph.steps.influence_step import InfluenceStep
 from dfl_unlearn.graph.training import TrainedGraph, default_recipe, public_digest
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -81,11 +82,14 @@ _EXACT = Assumption(
 )
 
 
-def graph_protocol_fields(method: Any) -> dict[str, Any]:
+def graph_protocol_fields(method: Any, *, by_name: bool = False) -> dict[str, Any]:
     """Return the fields of the ``AtPeer`` that a graph method stands for."""
     if method == Idea():
         # Its default step aims at the minimum of the owner's loss, not the network's.
         method = Idea(step=InfluenceStep(), release=None)
+    # In a sweep's folder, a name keeps the settings with which the sweep began.
+    if by_name and method == GraphEditor() and active_release() > VERSION_0_4:
+        method = GraphEditor(cross_validate=True)
     return {"method": method, "reentry": _reentries(method)[0]}
 
 
@@ -149,40 +153,47 @@ class GraphVariant(RequesterVariant):
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a model that the method cannot use, or an owner without nodes."""
         self.check_model(run.model, run.data.num_classes)
-        retained = run.data.without(request).retained[request.requester]
-        if not retained and self.protocol.reentry != "all":
+        retained = run.data.without(request).retained[list(request.peers)]
+        if not retained.all() and self.protocol.reentry != "all":
             raise UnsupportedRequestError(
                 "request: must leave its owner training nodes for "
                 f"{self.protocol.label}, got none; use retrain or graph-editor"
             )
 
     def unlearn(self, peers: ProtocolContext) -> Outcome:
-        """Run the method at the owner, then pass on or pin its result."""
+        """Run the method at each owner, then pass on or pin the results."""
         run, request = peers.original, peers.request
-        owner, reentry = request.requester, self.protocol.reentry
-        done, change = unlearn_at_owner(
-            run, request, self.protocol.method, owned_graph(run, owner), peers.rng
-        )
-        count_local_work(peers, owner, done.outcome)
+        assert run.data.node_owner is not None
+        reentry = self.protocol.reentry
         models, personal = peers.models, dict(run.personal)
-        info = dict(done.outcome.info)
-        notes = done.outcome.notes[len(done.delta.notes) :]
-        if reentry == "pinned":
-            kept = _pinned_state(done, models[owner])
-            personal[owner], info["note_owner"] = kept, _STAYS
-        elif reentry == "delta":
-            how = self.protocol.dissemination
-            # The owner's loss is one of the N terms in the network's mean loss.
-            share = change / len(peers.members)
-            models += peers.broadcast(owner, share, "correction", how=how)
-            notes += (_SHARED, SENT_UNNOISED)
-        else:
-            models[owner] += change
+        info: dict[str, Any] = {}
+        trace: dict[str, Any] = {}
+        notes: list[str] = []
+        for owner in request.peers:
+            own = part_of_owner(request, owner, run.data.node_owner)
+            done, change = unlearn_at_owner(
+                run, own, self.protocol.method, owned_graph(run, owner), peers.rng
+            )
+            count_local_work(peers, owner, done.outcome)
+            suffix = f"_peer{owner}" if len(request.peers) > 1 else ""
+            info |= {key + suffix: x for key, x in done.outcome.info.items()}
+            trace |= {key + suffix: x for key, x in done.outcome.trace.items()}
+            notes += done.outcome.notes[len(done.delta.notes) :]
+            if reentry == "pinned":
+                personal[owner] = _pinned_state(done, models[owner])
+                info["note_owner"] = _STAYS
+            elif reentry == "delta":
+                how = self.protocol.dissemination
+                # The owner's loss is one of the N terms in the network's mean loss.
+                share = change / len(peers.members)
+                models += peers.broadcast(owner, share, "correction", how=how)
+                notes += (_SHARED, SENT_UNNOISED)
+            else:
+                models[owner] += change
         peers.adopt(models)
         self._continue_gossip(peers)
-        return peers.outcome(
-            personal=personal, info=info, notes=notes, trace=done.outcome.trace
-        )
+        distinct = tuple(dict.fromkeys(notes))
+        return peers.outcome(personal=personal, info=info, notes=distinct, trace=trace)
 
     def _continue_gossip(self, peers: ProtocolContext) -> None:
         rounds = self.protocol.gossip_rounds
@@ -204,7 +215,7 @@ class JointRefitVariant(GraphVariant):
         """Sum the peers' normal equations, and let every peer solve them."""
         run, request, editor = peers.run, peers.request, self.protocol.method
         assert isinstance(editor, GraphEditor)
-        models, nbytes = refit_last_layers(replace(run, data=peers.retain), editor.head)
+        models, nbytes = refit_last_layers(replace(run, data=peers.retain), editor)
         # A forward pass counts as a gradient.
         peers.compute(int(peers.retain.keep.sum()))
         peers.transport.all_reduce("normal equations", nbytes, request.requester)
@@ -237,19 +248,21 @@ def unlearn_at_owner(
     return done, done.after.params.to(start.params) - start.params
 
 
-def refit_last_layers(run: TrainedRun, head: Ridge) -> tuple[Tensor, int]:
+def refit_last_layers(run: TrainedRun, editor: GraphEditor) -> tuple[Tensor, int]:
     """Fit one last layer to all peers' training nodes, each with its own hidden layer.
 
     Returns:
         The models, ``(N, P)``, and the bytes of one peer's normal equations.
     """
     model, params = gnn_of(run.model), run.state.params
+    head = editor.head
     gram = cross = np.zeros(())
     for peer in run.topology.members.tolist():
         own = with_training_nodes(model.graph, run.data, peer)
         sums = ridge_sufficient_statistics(model.on(own), head, params[peer])
         gram, cross = gram + sums.gram, cross + sums.cross
-    solution = RidgeState(gram=gram, cross=cross, penalty=head.penalty).solution()
+    total = RidgeState(gram=gram, cross=cross, penalty=head.penalty)
+    solution = editor.solution(total, int(run.data.keep.sum()))
     models = torch.stack([head.params(model, solution, row) for row in params])
     return models, gram.nbytes + cross.nbytes
 

@@ -6,8 +6,9 @@ Edges are undirected and unweighted, without self-loops.
 """
 
 import copy
+import logging
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
 from typing import Any
@@ -21,10 +22,22 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.graph_requests import node_text, with_node_indices
+from dfl_unlearn.data.source_records import Texts, id_values
 from dfl_unlearn.errors import DataError, InvalidForgetSetError, UnsupportedRequestError
 from dfl_unlearn.graph.sparse_message_passing import Arcs, SparseMatrix
 
 Mask = NDArray[np.bool_]
+
+_LOG = logging.getLogger(__name__)
+_CLASS_LOST = Assumption(
+    name="number of classes",
+    value="counted in the labels",
+    source="proven",
+    state="violated",
+    note="one class occurs only in the forget set, so the size of the model reveals "
+    "it; give from_networkx or from_pyg all possible labels as classes=[...]",
+)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -45,6 +58,9 @@ class GraphData:
         alive: Mask of the nodes that are not deleted, shape ``(N,)``; None means all.
         conditions: Assumptions that every guarantee needs because a node's features or
             label were derived from other nodes; empty if they were not.
+        names: The name of each node, kept as text; None if nodes have only indices.
+        counted: Mask of the nodes from whose labels ``num_classes`` was counted; None
+            if it was stated.
     """
 
     x: csr_array
@@ -58,6 +74,8 @@ class GraphData:
     source: str = ""
     alive: Mask = None  # type: ignore[assignment]
     conditions: tuple[Assumption, ...] = ()
+    names: Texts | None = field(default=None, repr=False)
+    counted: Mask | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         """Check that the fields are consistent.
@@ -74,11 +92,18 @@ class GraphData:
         for name in ("alive", "train", "val", "test"):
             _check_array(name, getattr(self, name), np.bool_, (n,))
         _check_array("y", self.y, np.int64, (n,))
+        if self.names is not None:
+            object.__setattr__(self, "names", _node_names(self.names, n))
+        if self.counted is not None and len(self.counted) != n:
+            object.__setattr__(self, "counted", self.train | self.val | self.test)
+        if np.ndim(self.edges) == 2 and np.shape(self.edges)[1] != 2:
+            sorted_edges(self.edges)  # its error names the remedy
         _check_array("edges", self.edges, np.int64, (len(self.edges), 2))
         if n and not (self.y.min() >= 0 and self.y.max() < self.num_classes):
             raise DataError(
                 f"y: must be in 0..{self.num_classes - 1}, got {self.y.min()} to "
-                f"{self.y.max()}; count the classes from 0"
+                f"{self.y.max()}; count the classes from 0, and give an unlabelled "
+                "node class 0 and no split"
             )
         keys = self.edges[:, 0] * n + self.edges[:, 1]
         if len(keys) and not (
@@ -275,7 +300,8 @@ def apply_request(
             f"request: must be about a graph, got kind {request.kind!r}; make it with "
             "ForgetRequest.graph"
         )
-    nodes = np.array(request.items[0] if request.items else (), dtype=np.int64)
+    request = with_node_indices(request, graph.names, graph.n)
+    nodes = np.array(request.nodes, dtype=np.int64)
     if missing_ok:
         nodes = np.intersect1d(nodes, np.flatnonzero(graph.alive))
     _check_nodes_exist(graph, nodes)
@@ -314,6 +340,14 @@ def apply_request(
         ),
     )
     return after, delta
+
+
+def class_conditions(before: GraphData, after: GraphData) -> tuple[Assumption, ...]:
+    """Return a violated assumption if only deleted nodes made a class count."""
+    if before.counted is None:
+        return ()
+    then, now = (before.y[before.counted & each.alive] for each in (before, after))
+    return (_CLASS_LOST,) if len(np.setdiff1d(then, now)) else ()
 
 
 def changed_nodes(before: GraphData, after: GraphData, layers: int) -> Mask:
@@ -362,6 +396,16 @@ def node_indices(chosen: Any, n: int) -> NDArray[np.int64]:
     return np.flatnonzero(given) if mask else given.astype(np.int64)
 
 
+def _node_names(names: Any, n: int) -> Texts | None:
+    """Return names as texts; None, with a warning, if they are of other nodes."""
+    if len(names) != n:  # e.g. after ``replace`` with further nodes
+        _LOG.warning("names: %d do not fit %d nodes, and are left out", len(names), n)
+        return None
+    if isinstance(names, np.ndarray) and set(map(type, names)) == {str}:
+        return names
+    return np.array([node_text(name) for name in id_values(names)], dtype=object)
+
+
 def _rows_differ(one: csr_array, other: csr_array) -> Mask:
     """Return which rows of two matrices differ in any bit."""
     difference = (one != other).astype(np.int64)
@@ -374,7 +418,7 @@ def _check_nodes_exist(graph: GraphData, nodes: NDArray[np.int64]) -> None:
     if len(strange):
         raise InvalidForgetSetError(
             f"nodes: must be in 0..{graph.n - 1}, got {_format_first_values(strange)}; "
-            f"this graph has {graph.n} nodes"
+            f"this graph has {graph.n} nodes. If that is a node's name, add by='name'"
         )
     dead = nodes[~graph.alive[nodes]]
     if len(dead):

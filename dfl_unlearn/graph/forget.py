@@ -5,6 +5,7 @@ retain set on the updated graph. If a request removes only edges or features and
 training node, only those that read nothing but the retain set apply.
 """
 
+import logging
 import time
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Protocol, TypeVar
@@ -17,6 +18,7 @@ from dfl_unlearn.accounting.certificate import CLAIMED, Assumption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.data.graph_requests import index_warning, with_node_indices
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.errors import (
     MissingInputError,
@@ -25,7 +27,13 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.graph import training
-from dfl_unlearn.graph.data import GraphData, GraphDelta, apply_request, changed_nodes
+from dfl_unlearn.graph.data import (
+    GraphData,
+    GraphDelta,
+    apply_request,
+    changed_nodes,
+    class_conditions,
+)
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.models import OPERATED, GraphModel, backbone_name
 from dfl_unlearn.graph.training import Recipe, TrainedGraph, train
@@ -186,6 +194,11 @@ def forget(
     chosen: Any = named(method, "method")
     name = methods.name_of(chosen)
     rng = seed if isinstance(seed, RngTree) else RngTree(seed)
+    validate.of_type(ForgetRequest, request=request)
+    if warning := index_warning(request, trained.graph.names):
+        logging.getLogger(__name__).warning("%s", warning)
+    if request.about_graph:
+        request = with_node_indices(request, trained.graph.names, trained.graph.n)
     request = training.assign_request_id(trained, request)
     after, delta = apply_request(trained.graph, request)
     ledger = trained.ledger.fork() if ledger is None else ledger
@@ -299,6 +312,7 @@ def _build_task(
         conditions=(
             *((OPERATED,) if model.operators else ()),
             *trained.graph.conditions,
+            *class_conditions(trained.graph, after),
             *trained.refusals.conditions(
                 training.overlapping_item_ids(request, after.n)
             ),

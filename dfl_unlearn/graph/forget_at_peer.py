@@ -37,6 +37,7 @@ from dfl_unlearn.graph.partition import GraphParts
 from dfl_unlearn.graph.training import TrainedGraph
 from dfl_unlearn.graph.verify import VerificationReport, Verifier
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.arguments import warn_of_ambiguities
 from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod
 
 Spread = Literal["gossip", "broadcast"]
@@ -195,7 +196,7 @@ def forget_at_peer(
         [False, True, False]
     """
     validate.one_of(("gossip", "broadcast"), spread=spread)
-    graph, peer = parts.separated(), request.requester
+    graph = parts.separated()
     model = run.model
     if (
         not isinstance(model, GraphModel)
@@ -205,12 +206,20 @@ def forget_at_peer(
             "parts: must be those that the run was trained on, got another graph; "
             "train with what peers_of(parts) gives"
         )
+    data = replace(run.data, node_owner=parts.owner)
+    warn_of_ambiguities([request], (), data)
+    request = replace(request.resolve(data), test_items=())
+    peer, *others = request.peers
+    if others:
+        raise UnsupportedRequestError(
+            f"request: must have one owner here, got {len(request.peers)}; call "
+            "unlearn(run, request, method)"
+        )
     own = replace(
         graph,
         train=graph.train & (parts.owner == peer),
         conditions=(*graph.conditions, *((_SENT,) if spread == "broadcast" else ())),
     )
-    request.resolve(replace(run.data, node_owner=parts.owner))  # checks the owner
     done, change = unlearn_at_owner(
         replace(run, personal={}), request, method, own, seed
     )

@@ -5,7 +5,8 @@ dropped, which is reported in the log and in the graph's ``source``.
 """
 
 import logging
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -13,12 +14,15 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array, eye_array
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.data.graph_requests import node_text
+from dfl_unlearn.data.source_records import Texts
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.graph.data import GraphData, Mask, sorted_edges
 from dfl_unlearn.graph.datasets import drawn_split
+from dfl_unlearn.graph.node_values import in_node_order, is_keyed
 
 Chosen = str | Iterable[Hashable] | None
-"""A node selection: the name of a boolean attribute, node names, or None."""
+"""A node selection: the name of a boolean attribute, node names, a mask, or None."""
 
 _PARTS = ("train", "val", "test")
 _MOST_NAMES = 10
@@ -34,21 +38,26 @@ def from_networkx(
     val: Chosen = None,
     test: Chosen = None,
     seed: int = 0,
+    classes: Iterable[Hashable] | None = None,
 ) -> GraphData:
     """Convert a NetworkX graph with labelled nodes.
 
-    Node k is the k-th of ``list(graph)``, whatever its name is.
+    Node k is the k-th of ``list(graph)``. It keeps its name, by which
+    ``ForgetRequest.graph`` and ``GraphParts`` find it.
 
     Args:
         graph: A ``networkx.Graph`` of any kind.
         label: Attribute that holds a node's class, of any type. Nodes without it, or
-            with None, stay in the graph but belong to no split.
+            with None or NaN, stay in the graph but belong to no split.
         features: An attribute that holds a number or a vector, or several scalar
             attributes; None gives one-hot node features, as in ``load_graph``.
-        train: Training nodes; None samples a 60/20/20 % split.
+        train: Training nodes: their names, a boolean attribute, or a mask in the
+            graph's order or by name. None samples a 60/20/20 % split.
         val: Validation nodes.
         test: Test nodes; None means all others if ``train`` is given.
         seed: Seed of the random split.
+        classes: All possible labels. With None they are those of the nodes, so that
+            forgetting the last node of a class has no guarantee.
 
     Returns:
         The graph.
@@ -92,13 +101,21 @@ def from_networkx(
         parts=parts,
         name=str(graph.name) or "graph",
         source="a NetworkX graph",
+        names=_texts(names),
+        classes=classes,
         directed=graph.is_directed(),
         weighted=any("weight" in data for _, _, data in graph.edges(data=True)),
         seed=seed,
     )
 
 
-def from_pyg(data: Any, *, split: int | None = None, seed: int = 0) -> GraphData:
+def from_pyg(
+    data: Any,
+    *,
+    split: int | None = None,
+    seed: int = 0,
+    classes: Iterable[Hashable] | None = None,
+) -> GraphData:
     """Convert a PyTorch Geometric graph, such as ``Planetoid(root, "Cora")[0]``.
 
     Args:
@@ -106,6 +123,7 @@ def from_pyg(data: Any, *, split: int | None = None, seed: int = 0) -> GraphData
             ``x`` and masks where it has them.
         split: Column to use if the masks hold several splits.
         seed: Seed of the random 60/20/20 % split, if there are no masks.
+        classes: All possible labels; see ``from_networkx``.
 
     Returns:
         The graph, with the same node indices.
@@ -147,6 +165,8 @@ def from_pyg(data: Any, *, split: int | None = None, seed: int = 0) -> GraphData
         ],
         name="graph",
         source="a PyTorch Geometric graph",
+        names=None,
+        classes=classes,
         directed=True,
         weighted=any(each is not None for each in extra),
         seed=seed,
@@ -161,13 +181,15 @@ def _build_graph(
     parts: list[Mask | None],
     name: str,
     source: str,
+    names: Texts | None,
+    classes: Iterable[Hashable] | None,
     directed: bool,
     weighted: bool,
     seed: int,
 ) -> GraphData:
     """Build the graph, and report what was dropped from the input."""
     n = len(labels)
-    y, classes, notes = _encode_labels(labels)
+    y, count, notes = _encode_labels(labels, classes)
     edges = sorted_edges(arcs)
     if directed:
         ways = len(np.unique(arcs[arcs[:, 0] != arcs[:, 1]], axis=0))
@@ -201,15 +223,21 @@ def _build_graph(
         train=chosen[0],
         val=chosen[1],
         test=chosen[2],
-        num_classes=classes,
+        num_classes=count,
+        names=names,
+        counted=y >= 0 if classes is None else None,
         name=validate.strip_control_chars(name),
         source=said,
     )
 
 
-def _encode_labels(labels: NDArray[Any]) -> tuple[NDArray[np.int64], int, list[str]]:
+def _encode_labels(
+    labels: NDArray[Any], classes: Iterable[Hashable] | None
+) -> tuple[NDArray[np.int64], int, list[str]]:
     """Return labels from 0 (-1 if missing), the class count and notes on names."""
-    given = [None if each != each else each for each in labels.tolist()]
+    from pandas import isna
+
+    given = [None if isna(each) is True else each for each in labels.tolist()]
     try:
         found = set(given) - {None}
     except TypeError:
@@ -217,7 +245,18 @@ def _encode_labels(labels: NDArray[Any]) -> tuple[NDArray[np.int64], int, list[s
             f"label: must be one class per node, got {validate.safe_repr(given[0])}; "
             "name the attribute with the classes"
         ) from None
-    if len(found) < 2 or (len(found) > 20 and 2 * len(found) > len(given)):
+    if classes is not None:
+        declared = set(map(_to_python_scalar, classes))
+        if others := sorted(found - declared, key=str):
+            raise DataError(
+                f"label: must be one of classes, got {validate.safe_repr(others[0])}; "
+                "add it there, or give an unlabelled node None"
+            )
+        found = declared
+    elif "" in found or {-1, 0} <= found:
+        _LOG.warning("label: -1 and '' count as classes; give unlabelled nodes None")
+    mostly_distinct = len(found) > 20 and 2 * len(found) > len(given)
+    if len(found) < 2 or (mostly_distinct and classes is None):
         raise DataError(
             f"label: must be a class that nodes share, got {len(found)} different "
             f"values at {len(given)} nodes; name the attribute with the classes"
@@ -293,7 +332,7 @@ def _split_mask(name: str, given: NDArray[Any], n: int, split: int | None) -> Ma
 def _selected_node_mask(
     graph: Any, places: dict[Hashable, int], part: str, given: str | Iterable[Hashable]
 ) -> Mask:
-    """Return the mask of the nodes that an attribute or a list of names selects."""
+    """Return the mask of the nodes that an attribute, names or a mask select."""
     if isinstance(given, str):
         said = [graph.nodes[name].get(given) for name in places]
         if all(each is None for each in said):
@@ -305,7 +344,15 @@ def _selected_node_mask(
         return _split_mask(
             part, np.array([each or 0 for each in said]), len(said), None
         )
-    names = list(given)
+    listed: Any = given.tolist() if hasattr(given, "tolist") else given
+    names = list(listed)
+    values = list(given.values()) if isinstance(given, Mapping) else names
+    is_mask = _is_mask(values, len(places))
+    if is_mask and isinstance(given, Mapping):
+        names = [name for name in given if given[name]]
+    elif is_mask:
+        mask = given if is_keyed(given) else values
+        return in_node_order(part, mask, _texts(places), len(places)).astype(np.bool_)
     strange = [name for name in names if name not in places]
     if strange:
         raise InvalidArgumentError(
@@ -315,6 +362,18 @@ def _selected_node_mask(
     found = np.zeros(len(places), dtype=np.bool_)
     found[[places[name] for name in names]] = True
     return found
+
+
+def _is_mask(values: list[Any], n: int) -> bool:
+    """Return whether values are booleans, or a 0 or 1 for each of n nodes."""
+    if values and all(isinstance(value, bool | np.bool_) for value in values):
+        return True
+    binary = all(isinstance(value, Real) and value in (0, 1) for value in values)
+    return binary and len(values) == n > 2
+
+
+def _texts(names: Iterable[Hashable]) -> Texts:
+    return np.array([node_text(name) for name in names], dtype=object)
 
 
 def _feature_matrix(

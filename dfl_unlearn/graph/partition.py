@@ -8,6 +8,7 @@ then train on a single graph without those edges, and ``simulate`` needs only a
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,6 +19,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import DependencyError, InvalidArgumentError
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.networks.models import Backbone, GraphModel
+from dfl_unlearn.graph.node_values import in_node_order, peer_indices
 from dfl_unlearn.rng import RngTree
 
 Owners = NDArray[np.int64]
@@ -25,11 +27,31 @@ Owners = NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class GraphParts:
-    """A full graph and the ``owner`` of each node, ``(N,)``, among ``peers`` peers."""
+    """A full graph, and the peer that holds each node.
+
+    Attributes:
+        graph: The graph.
+        owner: The peer of each node, kept with shape ``(N,)``. Give a list, an array or
+            a tensor in the graph's order, or a dictionary or Series by the nodes'
+            names. Owners from 1 to ``peers`` become the peers from 0.
+        peers: Number of peers.
+    """
 
     graph: GraphData
     owner: Owners
     peers: int
+
+    if TYPE_CHECKING:
+
+        def __init__(self, *, graph: GraphData, owner: Any, peers: int) -> None:
+            """Accept owners in any container."""
+
+    def __post_init__(self) -> None:
+        """Convert the owners to an array of peer indices."""
+        validate.of_type(GraphData, "use from_networkx or from_pyg", graph=self.graph)
+        validate.integer(peers=self.peers, at_least=1)
+        owner = in_node_order("owner", self.owner, self.graph.names, self.graph.n)
+        object.__setattr__(self, "owner", peer_indices(owner, self.peers))
 
     @property
     def cut(self) -> NDArray[np.int64]:
@@ -133,7 +155,7 @@ def peers_of(
         num_classes=graph.num_classes,
         name=graph.name,
     )
-    return replace(data, node_owner=parts.owner), model
+    return model.identified(replace(data, node_owner=parts.owner)), model
 
 
 def _random_partition(graph: GraphData, peers: int, rng: RngTree) -> Owners:

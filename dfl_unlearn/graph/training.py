@@ -170,7 +170,7 @@ def _graph_item_ids(
 
 def _requested_items(request: ForgetRequest) -> tuple[Numbers, Numbers, Numbers]:
     """Return the nodes, the nodes' features and the edges that a request names."""
-    named = np.array(request.items[0] if request.items else (), dtype=np.int64)
+    named = np.array(request.nodes, dtype=np.int64)
     edges = np.array(request.edges, dtype=np.int64).reshape(-1, 2)
     if request.kind == "node_features":
         return named[:0], named, edges

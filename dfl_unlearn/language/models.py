@@ -7,6 +7,7 @@ the adapter's parameters; the base model is frozen and shared.
 """
 
 import copy
+import json
 from collections.abc import Mapping, Sequence
 from functools import partial
 from hashlib import sha256
@@ -24,6 +25,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.sample_checksums import of_texts
+from dfl_unlearn.data.source_records import Index, Texts, id_text
 from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -39,7 +42,7 @@ from dfl_unlearn.language.model_loading import (
     origin,
 )
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
-from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.held_data import Layout, ModelWithData, record_indices
 from dfl_unlearn.models.modules.initialization import computing_device
 from dfl_unlearn.models.modules.pretraining_assumptions import (
     Saw,
@@ -77,9 +80,10 @@ _LAYERS = (
 )
 """Names of the linear layers that are LoRA target modules."""
 _ROWS = 64  # batch size of generation
+_CLEARED = QAPair(question="(erased)", answer="(erased)")
 
 
-class LanguageModel(FlatModel):
+class LanguageModel(ModelWithData):
     """A causal language model on a set of texts, with all weights in the vector.
 
     Attributes:
@@ -89,6 +93,8 @@ class LanguageModel(FlatModel):
     """
 
     reads_texts = True
+    contents = "texts"
+    editing = "you can delete or overwrite the forgotten texts and their images"
 
     def __init__(
         self,
@@ -151,6 +157,44 @@ class LanguageModel(FlatModel):
         """Return texts as a batch of samples: their indices, with label 0."""
         index = torch.as_tensor(np.asarray(numbers), dtype=torch.float32)
         return TensorBatch(index[:, None], torch.zeros(len(index)))
+
+    @property
+    def record_ids(self) -> Texts | None:
+        """The ids of the texts."""
+        ids = [id_text(text.id) or "" for text in self.texts]
+        return np.array(ids, dtype=object) if any(ids) else None
+
+    @property
+    def present(self) -> NDArray[np.bool_]:
+        """Mask of the texts that have not been cleared."""
+        return np.array([text != _CLEARED for text in self.texts], np.bool_)
+
+    def all_records(self) -> TensorBatch:
+        """Return all texts as a batch of samples."""
+        return self.rows(range(len(self.texts)))
+
+    def record_checksums(self) -> Index:
+        """Return a checksum of each text with its id and its image."""
+        return of_texts(json.dumps([id_text(x.id), x.contents()]) for x in self.texts)
+
+    def contents_digest(self) -> str:
+        """Return the SHA-256 of the texts and images."""
+        contents = [text.contents() for text in self.texts]
+        return sha256(json.dumps(contents).encode()).hexdigest()
+
+    def retained(self, data: PeerData) -> "LanguageModel":
+        """Return the model without the forgotten texts that no other peer holds."""
+        samples = record_indices(data.store)
+        tests = record_indices(data.test)[data.forgotten_tests]
+        rows = np.arange(len(self.texts))
+        rows[np.setdiff1d(np.r_[samples, tests], samples[data.keep])] = -1
+        return self.restored(rows, {})
+
+    def restored(self, rows: Index, layout: Layout) -> "LanguageModel":
+        """Return the model on the texts ``rows``, with a placeholder for each -1."""
+        if np.array_equal(rows, np.arange(len(self.texts))):
+            return self
+        return self.on([self.texts[k] if k >= 0 else _CLEARED for k in rows])
 
     def texts_of(self, rows: TensorBatch) -> list[Text]:
         """Return the texts that a batch of indices refers to."""
@@ -523,6 +567,7 @@ def peers_of(model: LanguageModel, shares: Sequence[Sequence[int]]) -> PeerData:
     every = range(len(model.texts))
     test = model.rows([k for k in every if k not in trained] or every)
     rows = [model.rows(share) for share in shares]
-    return PeerData.from_tensors(
+    data = PeerData.from_tensors(
         [(each.inputs, each.labels) for each in rows], test=(test.inputs, test.labels)
     )
+    return model.identified(data)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.data.source_records import id_text
 from dfl_unlearn.errors import InvalidArgumentError
 
 IGNORED = -100
@@ -33,6 +34,7 @@ class QAPair:
         paraphrased_answer: A paraphrase of the answer, or "".
         perturbed_answers: Wrong answers worded like ``paraphrased_answer``.
         negatives: Wrong answers worded like ``answer``.
+        id: Its record, for ``ForgetRequest.records``; several texts may share one.
     """
 
     question: str
@@ -43,15 +45,21 @@ class QAPair:
     paraphrased_answer: str = ""
     perturbed_answers: tuple[str, ...] = ()
     negatives: tuple[str, ...] = ()
+    id: str | int | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         """Check that the answer is not empty."""
         validate.of_type(str, question=self.question, answer=self.answer)
+        _check_id(self.id)
         if not self.answer.strip():
             raise InvalidArgumentError(
                 "answer: must have words, got none to "
                 f"{validate.safe_repr(self.question)}"
             )
+
+    def contents(self) -> list[str]:
+        """Return all that a model is trained on."""
+        return [self.question, self.answer]
 
     def paraphrased(self) -> "QAPair":
         """Return the pair with its paraphrased question and answer."""
@@ -64,18 +72,32 @@ class QAPair:
 
 @dataclass(frozen=True, kw_only=True)
 class Document:
-    """A text whose loss covers all its tokens; ``subject`` is its person or thing."""
+    """A text whose loss covers all its tokens; see ``QAPair`` for the other fields."""
 
     text: str
     subject: str = ""
+    id: str | int | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         """Check that the text is not empty."""
         if not self.text.strip():
             raise InvalidArgumentError("text: must have words, got none")
+        _check_id(self.id)
+
+    def contents(self) -> list[str]:
+        """Return all that a model is trained on."""
+        return [self.text]
 
 
 Text = QAPair | Document
+
+
+def _check_id(value: object) -> None:
+    if value is not None and id_text(value) is None:
+        raise InvalidArgumentError(
+            f"id: must be a text or an integer, got {validate.safe_repr(value)}; give "
+            "None to a text without one"
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -482,7 +482,7 @@ class FlatModel:
         return found
 
     def without(self, request: ForgetRequest) -> "FlatModel":
-        """Return the model after a request; only a GNN holds data, and so changes."""
+        """Return the model after a request; only a graph request changes it."""
         if request.about_graph:
             raise UnsupportedModelError(
                 f"model: must be a GNN for a request of kind {request.kind!r}, got "

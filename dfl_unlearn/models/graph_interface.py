@@ -1,21 +1,15 @@
 """What runs and their folders need from a model that holds a graph."""
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Sequence
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.held_data import ModelWithData
 
 
-class ModelOnGraph(FlatModel, ABC):
-    """A model whose inputs are nodes of its graph; see ``graph.networks.models``.
-
-    Attributes:
-        removed: The graph requests that ``without`` has applied, oldest first.
-    """
-
-    removed: tuple[ForgetRequest, ...] = ()
+class ModelOnGraph(ModelWithData):
+    """A model whose inputs are nodes of its graph; see ``graph.networks.models``."""
 
     @property
     @abstractmethod
@@ -25,6 +19,10 @@ class ModelOnGraph(FlatModel, ABC):
     @abstractmethod
     def graph_fingerprint(self) -> str:
         """Return the SHA-256 of the graph."""
+
+    @abstractmethod
+    def without(self, request: ForgetRequest) -> "ModelOnGraph":
+        """Return the model on the graph after a request."""
 
     @abstractmethod
     def with_removed(self, requests: Sequence[ForgetRequest]) -> "ModelOnGraph":

@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from dfl_unlearn._core.settings_serialization import RELEASE
 
 VERSION_0_3 = 4
+VERSION_0_4 = 5
 
 _ACTIVE: ContextVar[int] = ContextVar("release of the algorithms", default=RELEASE)
 

@@ -254,6 +254,7 @@ def _unique_requests(
     for request in requests:
         name = request.request_id
         carried = (name, *request.peers) in done
+        carried |= request.any_owner and any(name == past[0] for past in done)
         if carried or (name and by_id.setdefault(name, request) != request):
             raise InvalidForgetSetError(
                 f"request_id: must be new for another request, got {name!r}, "
@@ -313,7 +314,7 @@ class _UnlearningAttempt:
                 return self.store(add_accuracy_loss_note(outcome, recorder))
             except ResidualExceedsCapError as error:
                 if error.evidence:  # the rejection depended on the forget set
-                    rows = np.flatnonzero(self.request.mask(self.run.data))
+                    rows = self.request.affected_rows(self.run.data)
                     self.run.refusals.note(rows, protocol_settings_json(self.protocol))
                 raise
 

@@ -8,6 +8,7 @@ from typing import cast
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import ambiguous_peer_note
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.graph_requests import graph_warnings
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.record_lookup import class_index_warning, record_warnings
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -63,12 +64,16 @@ def warn_of_ambiguities(
     """Log and return a warning wherever a request may not mean what the user thinks."""
     warnings: list[str] = []
     for request in requests:
-        if not (request.items and (request.kind == "class" or request.is_records)):
+        looked_up = request.items and (request.kind == "class" or request.is_records)
+        spans = request.about_graph and (request.any_owner or len(request.peers) > 1)
+        if not (looked_up or spans):
             given = (peer for peer in request.peers if not isinstance(peer, str))
             warnings += (ambiguous_peer_note(peer, labels) for peer in given)
         if request.class_id is not None and not request.items:
             warnings.append(class_index_warning(data, request.class_id))
-        if request.ids:
+        if request.about_graph:
+            warnings += graph_warnings(request, data)
+        elif request.ids:
             warnings += record_warnings(data, request.ids)
     distinct = tuple(filter(None, dict.fromkeys(warnings)))
     for text in distinct:

@@ -101,8 +101,8 @@ def check_request_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> 
     if request.about_graph and not support_of(protocol).serves_graphs:
         raise UnsupportedRequestError(
             f"request: must be about samples for {label_of(protocol)}, got kind "
-            f"{request.kind!r}; use retrain, fine-tune or a method for graphs, such "
-            "as gif"
+            f"{request.kind!r}; use retrain, fine-tune or fast-retrain, newton-fisher "
+            "with its default scope and solver, or a method for graphs, such as gif"
         )
     kinds = support_of(protocol).kinds
     if kinds is not None and request.kind not in kinds:

@@ -27,6 +27,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like, with_statistics
 from dfl_unlearn.data.request_description import describe_records, describe_request
+from dfl_unlearn.data.source_row_positions import without_departed_tests
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.preprocessed_module import with_preprocessing
@@ -38,6 +39,7 @@ from dfl_unlearn.engine.trained_run import (
     TrainedRun,
 )
 from dfl_unlearn.errors import InsecureNoiseError, RefusedError, UnknownNameError
+from dfl_unlearn.models.held_data import with_cleared_tests_forgotten
 from dfl_unlearn.models.standalone_module import standalone_module
 from dfl_unlearn.registry import JoinedRegistry, Registry
 from dfl_unlearn.rng import RngTree
@@ -319,10 +321,14 @@ class Outcome:
             request_event(self.run, self.protocol, self.reads),
             keeps_state=holds_unreleased_state(self.state, self.personal),
         )
+        model = self.run.model.without(self.request)
+        data = with_cleared_tests_forgotten(self.data.without(self.request), model)
+        if self.request.about_graph:  # a deleted node cannot be classified
+            data = without_departed_tests(data)
         return self.run.replaced(
             topology=self.topology,
-            data=self.data.without(self.request),
-            model=self.run.model.without(self.request),
+            data=data,
+            model=model,
             state=self.state,
             history=self.run.history,
             ahead=ahead,

@@ -32,7 +32,14 @@ from dfl_unlearn.errors import (
     UnsupportedModelError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.graph import Gcn, GraphParts, Verifier, load_graph, peers_of
+from dfl_unlearn.graph import (
+    Gcn,
+    GraphEditor,
+    GraphParts,
+    Verifier,
+    load_graph,
+    peers_of,
+)
 from dfl_unlearn.graph.data import apply_request, sorted_edges
 from dfl_unlearn.graph.evidence.retraining_distance import MEASURES
 from dfl_unlearn.graph.forget import forget
@@ -85,6 +92,9 @@ def run():
     [
         ("retrain", GCN, True),
         ("retrain", "gat", True),
+        ("fast-retrain", GCN, True),
+        ("fast-retrain", "gat", True),
+        ("fast-retrain", "sgc", True),
         ("graph-editor", "sgc", True),
         ("graph-editor", GCN, False),
         ("fine-tune", GCN, False),
@@ -124,7 +134,7 @@ def test_features_that_derive_from_the_graph_weaken_the_certificate():
 
 
 def test_graph_editor_gives_every_peer_the_fit_on_the_whole_remaining_graph():
-    outcome = unlearn(network(backbone="sgc"), NODES, "graph-editor")
+    outcome = unlearn(network(backbone="sgc"), NODES, GraphEditor())
     expected = train(outcome.as_run().model.graph, "sgc", recipe=Ridge()).params
     torch.testing.assert_close(outcome.state.params, expected.float().expand(3, -1))
     assert (outcome.cost.messages, outcome.cost.computing_peers) == (4, 3)
@@ -193,7 +203,7 @@ def test_an_erased_run_opens_without_the_forgotten_nodes_but_needs_the_rest(tmp_
     folder = tmp_path / "run"
     committed = commit_outcome(unlearn(network(folder=folder), NODES, "retrain"))
     assert "that graph requests name" in committed.erase().receipt
-    assert json.loads((folder / "manifest.json").read_text())["format"] == 5
+    assert json.loads((folder / "manifest.json").read_text())["format"] == 6
     expected = unlearn(committed, EDGES, "retrain").state.params
     for graph in (other_world(), apply_request(GRAPH, NODES)[0]):
         loaded = load_run(folder, **inputs(graph))
@@ -264,7 +274,11 @@ def test_the_verifier_tells_retraining_from_a_peer_that_did_not_forget():
 
 
 @pytest.mark.parametrize(
-    "name", sorted({*unlearners.names()} - {"retrain", "fine-tune"})
+    "name",
+    sorted(
+        {*unlearners.names()}
+        - {"retrain", "fine-tune", "fast-retrain", "newton-fisher"}
+    ),
 )
 def test_protocols_for_samples_refuse(run, name):
     with pytest.raises(UnsupportedRequestError, match="use retrain, fine-tune or"):

@@ -15,6 +15,7 @@ from sequences.worlds import BASE, Player, Step, World
 
 from dfl_unlearn import (
     DpGossip,
+    FastRetrain,
     FineTune,
     ForgetRequest,
     LocalSteps,
@@ -33,11 +34,11 @@ from dfl_unlearn.unlearning.contracts import methods
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
-NODES = [2, 3, 13]
+NODES = [2, 3, 13, 25]  # of two owners
 OTHER = World(changed=tuple(NODES))
 GRAPH_REQUESTS = (
-    ForgetRequest.graph(1, nodes=NODES),
-    ForgetRequest.graph(1, edges=[(0, 1), (4, 10)]),
+    ForgetRequest.graph(nodes=[f"n{33 - k}" for k in NODES]),
+    ForgetRequest.graph(edges=[(0, 1), (4, 10), (26, 29)]),
     ForgetRequest.graph(2, nodes=[32, 33], features="all"),
     ForgetRequest.whole_peer(2, departure="leave"),
 )
@@ -56,6 +57,7 @@ def graph_setting(backbone, **options):
     def train(other):
         test = np.arange(34) % 4 == 3
         graph = replace(load_graph("karate"), train=~test, test=test, val=test & ~test)
+        graph = replace(graph, names=[f"n{33 - k}" for k in range(34)])
         if other:
             features, labels = graph.x.toarray(), graph.y.copy()
             features[NODES] = 0.1
@@ -74,6 +76,8 @@ def graph_setting(backbone, **options):
         if methods.get(name).__module__.startswith("dfl_unlearn.graph.")
     }
     protocols["gnn-delete"] = methods.build("gnn-delete", epochs=2)
+    protocols["fast-retrain"] = FastRetrain(hops=6)
+    protocols["newton-fisher"] = "newton-fisher"
     return train, protocols, GRAPH_REQUESTS
 
 
@@ -152,9 +156,16 @@ def played(setting, place, count=None):
         claim = step.run.certificates[0]
         if claim is not None and claim.status in CLAIMED:
             claims += 1
-            if not step.models.equal(player.after(sequence, OTHER).models):
+            if not are_alike(step.models, player.after(sequence, OTHER).models, claim):
                 faults.append(("the models depend on the forget set", names))
     return faults, claims
+
+
+def are_alike(one, other, claim):
+    """Equal, or with the same noise and within the sensitivity of one minimizer."""
+    if not claim.noise_std:
+        return one.equal(other)
+    return (one - other).norm(dim=-1).max() <= 2 * claim.sensitivity
 
 
 def has_forgotten_nodes(model):

@@ -25,7 +25,10 @@ from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.sweeps.case_input_digests import reclaim_names
 from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables
 from dfl_unlearn.experiment.sweeps.plan import Sweep
-from dfl_unlearn.experiment.sweeps.plan_file import with_folder_version_defaults
+from dfl_unlearn.experiment.sweeps.plan_file import (
+    algorithms_of_sweep,
+    with_folder_version_defaults,
+)
 from dfl_unlearn.experiment.sweeps.run import run_sweep
 from dfl_unlearn.experiment.sweeps.workers_argument import suggesting_jobs
 from dfl_unlearn.reporting.results.benchmark_table import FRAME_METRICS, BenchmarkTable
@@ -35,6 +38,7 @@ from dfl_unlearn.reporting.results.sweep_view import PLAN
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR_PROTOCOL
 from dfl_unlearn.simulation.simulator import plan_training
 from dfl_unlearn.topology.generators import topologies
+from dfl_unlearn.unlearning.algorithm_release import active_release, algorithms_of
 from dfl_unlearn.unlearning.arguments import (
     as_protocol_instance,
     as_request_list,
@@ -176,7 +180,9 @@ def benchmark(
         protocols = [*listed_protocols(protocols), NOISE_FLOOR_PROTOCOL]
     tables = ObjectTables({})
     given = topology, data, model, request, protocols
-    points, rest = benchmark_points(tables, given, named, config, rounds, peers)
+    release = active_release() if folder is None else algorithms_of_sweep(Path(folder))
+    with algorithms_of(release):  # names stand for that release's settings
+        points, rest = benchmark_points(tables, given, named, config, rounds, peers)
     rest["evaluation"]["optional"] = _standard_metrics(folder)
     sweep = sweep_of_points(points, rest, tables.objects, seeds)
     check_settings(

@@ -267,8 +267,17 @@ def case_name_of_config(config: Mapping[str, Any], release: int = RELEASE) -> st
     hashed = {
         k: v for k, v in map_sections(config, named).items() if k not in _NOT_HASHED
     }
+    if "forget" in hashed:
+        hashed["forget"] = [_named_request(form) for form in hashed["forget"]]
     text = json.dumps(hashed, sort_keys=True, separators=(",", ":"))
     return sha256(text.encode()).hexdigest()[:12]
+
+
+def _named_request(form: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a request's table as version 0.4.0 wrote it, with peer 0 by default."""
+    if form["kind"] != "graph":
+        return form
+    return {"peer": 0} | {key: value for key, value in form.items() if key != "by"}
 
 
 def _read_case(table: Mapping[str, Any], trainings: dict[str, Any]) -> Experiment:

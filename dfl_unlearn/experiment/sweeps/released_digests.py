@@ -2,7 +2,7 @@
 
 They covered every field of this package's classes, by position, and the notes of
 assumptions. ``released_classes.json`` holds both as they were, so that later fields and
-wordings do not change these digests. Neither it nor this module grows with a release.
+wordings do not change these digests.
 """
 
 import copy

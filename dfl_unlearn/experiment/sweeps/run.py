@@ -67,6 +67,7 @@ from dfl_unlearn.simulation.training_cache.shared_training_index import (
     sibling_case_folders,
 )
 from dfl_unlearn.simulation.training_cache.training_key import new_cache_session_id
+from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.ray.health_and_shutdown import RaySession
@@ -150,7 +151,11 @@ def run_sweep(
     root = Path(folder)
     sweep = with_folder_version_defaults(root, sweep)
     algorithms = algorithms_of_sweep(root)
-    with showing_progress(progress), phase("planning the sweep"):
+    with (
+        showing_progress(progress),
+        phase("planning the sweep"),
+        algorithms_of(algorithms),
+    ):
         cases = sweep.cases(pages=pages)
         objects = with_original_initial_weights(root, cases, sweep.objects)
         objects = with_original_order(root, objects)

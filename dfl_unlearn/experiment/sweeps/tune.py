@@ -151,14 +151,16 @@ def tune(
         validate.number(max_cost=max_cost, above=0, at_most=10, why=why)
     tables = ObjectTables({})
     named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
-    points, rest = benchmark_points(
-        tables,
-        (topology, data, model, request, protocols),
-        [objective, *named],
-        config,
-        rounds,
-        peers,
-    )
+    release = _release_of(folder)
+    with algorithms_of(release):  # names stand for that release's settings
+        points, rest = benchmark_points(
+            tables,
+            (topology, data, model, request, protocols),
+            [objective, *named],
+            config,
+            rounds,
+            peers,
+        )
     measured = rest["evaluation"]["metrics"] = [
         *dict.fromkeys(rest["evaluation"]["metrics"])
     ]
@@ -176,7 +178,6 @@ def tune(
             "e.g. objective='parameter-distance'"
         )
     scale = replace(splits[0].scale, max_cost=max_cost)
-    release = _release_of(folder)
     with algorithms_of(release):
         spaces = [search_space_of(one, scale, space or {}) for one in chosen]
     designs = [candidates(*pair, trials) for pair in zip(chosen, spaces, strict=True)]

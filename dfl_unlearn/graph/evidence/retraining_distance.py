@@ -145,9 +145,10 @@ def compare(
         found["memory"], freedom["memory"] = memory
     tests = 2 * len(found)  # scalar measures are two-sided
     for name, distance in _distance_functions(references).items():
+        # A deterministic solver can make several references the same object.
         own = [
-            np.mean([distance(one, other) for other in references if other is not one])
-            for one in references
+            np.mean([distance(one, x) for j, x in enumerate(references) if j != k])
+            for k, one in enumerate(references)
         ]
         floor = float(np.mean(own))
         shared = (count - 1) / (count - 2)

@@ -15,13 +15,19 @@ import time
 from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Assumption
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.models import Sgc
-from dfl_unlearn.graph.networks.ridge import Ridge, ridge_sufficient_statistics
+from dfl_unlearn.graph.networks.ridge import (
+    Array,
+    Ridge,
+    RidgeState,
+    ridge_sufficient_statistics,
+)
 from dfl_unlearn.graph.training import TrainedGraph
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
@@ -41,9 +47,12 @@ class GraphEditor:
 
     Attributes:
         head: Solver for the last layer of a GCN or GAT; a linear GNN uses its recipe.
+        cross_validate: Whether generalized cross-validation on the retain set replaces
+            the penalty of ``head``. In a network, the name ``graph-editor`` sets it.
     """
 
     head: Ridge = Ridge()  # noqa: RUF009
+    cross_validate: bool = False
 
     data_types: ClassVar[frozenset[type]] = frozenset({GraphData})
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset(
@@ -52,6 +61,14 @@ class GraphEditor:
     backbones: ClassVar[frozenset[str]] = frozenset({"sgc", "gcn", "gat"})
     trained_by: ClassVar[type[Ridge]] = Ridge
     claim: ClassVar[Literal["exact"]] = "exact"
+
+    def __post_init__(self) -> None:
+        """Check the fields."""
+        validate.of_type(bool, cross_validate=self.cross_validate)
+
+    def solution(self, sums: RidgeState, nodes: int) -> Array:
+        """Return the last layer for the sums over this many training nodes."""
+        return sums.cross_validated(nodes) if self.cross_validate else sums.solution()
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
         """Return the least-squares solution on the updated graph.
@@ -65,7 +82,8 @@ class GraphEditor:
         if isinstance(task.network.backbone, Sgc):
             return self._solve_exactly(task, rng, began)
         after = task.network.on(task.after)
-        solution = ridge_sufficient_statistics(after, self.head, task.params).solution()
+        sums = ridge_sufficient_statistics(after, self.head, task.params)
+        solution = self.solution(sums, int(task.after.train.sum()))
         return LocalOutcome(
             params=self.head.params(after, solution, task.params),
             certificate=None,
@@ -77,9 +95,8 @@ class GraphEditor:
         """Return the model with its last layer refitted, if it is a GCN or GAT."""
         if isinstance(trained.model.backbone, Sgc):
             return trained
-        solution = ridge_sufficient_statistics(
-            trained.model, self.head, trained.params
-        ).solution()
+        sums = ridge_sufficient_statistics(trained.model, self.head, trained.params)
+        solution = self.solution(sums, int(trained.graph.train.sum()))
         params = self.head.params(trained.model, solution, trained.params)
         return replace(trained, params=params)
 

@@ -19,16 +19,32 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.graph_requests import with_node_indices
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.source_records import Index, Texts, find
 from dfl_unlearn.engine.personal_state import OPERATORS
 from dfl_unlearn.errors import UnknownNameError
-from dfl_unlearn.graph.data import GraphData, apply_request, node_indices
+from dfl_unlearn.graph.data import (
+    GraphData,
+    apply_request,
+    class_conditions,
+    node_indices,
+)
 from dfl_unlearn.graph.networks.layers import (
     GraphAttention,
     GraphConvolution,
     GraphNet,
     Operator,
 )
+from dfl_unlearn.graph.retained_graph import (
+    graph_digest,
+    graph_layout,
+    node_checksums,
+    restored_graph,
+    retained_graph,
+)
 from dfl_unlearn.models.graph_interface import ModelOnGraph
+from dfl_unlearn.models.held_data import Layout
 from dfl_unlearn.models.modules.pretraining_assumptions import (
     with_initial_weights_assumption,
 )
@@ -198,6 +214,14 @@ class GraphModel(ModelOnGraph):
 
     rows_at_a_time = _LARGEST  # every call computes all nodes
     cpu_only = "graph neural networks"
+    contents = "graph"
+    editing = (
+        "you can clear the nodes, edges and features that graph requests name, the "
+        "nodes of a forgotten peer, and the labels of other forgotten samples; you can "
+        "also delete such nodes, if all have names and features of their own, and the "
+        "others keep their owners"
+    )
+    _class_conditions: tuple[Assumption, ...] = ()  # of the last request
 
     def __init__(
         self,
@@ -249,8 +273,58 @@ class GraphModel(ModelOnGraph):
         """Return the GNN on the graph without a request's nodes, edges or features."""
         if not request.about_graph:
             return self
+        request = with_node_indices(request, self.graph.names, self.graph.n)
         graph, _ = apply_request(self.graph, request)
-        return self._on_remaining(graph, (*self.removed, request))
+        model = self._on_remaining(graph, (*self.removed, request))
+        model._class_conditions = class_conditions(self.graph, graph)
+        return model
+
+    @property
+    def record_ids(self) -> Texts | None:
+        """The names of the nodes."""
+        return self.graph.names
+
+    @property
+    def present(self) -> NDArray[np.bool_]:
+        """Mask of the nodes that have not been deleted."""
+        return self.graph.alive
+
+    def all_records(self) -> TensorBatch:
+        """Return all nodes as a labelled batch."""
+        return self.nodes(np.ones(self.graph.n, np.bool_))
+
+    def record_checksums(self) -> Index:
+        """Return the nodes' checksums, without features that a request has changed."""
+        whole, of_name = node_checksums(self.graph)
+        changed = [node for request in self.removed for node in request.nodes]
+        whole[changed] = of_name[changed]
+        return whole
+
+    def find_records(self, checksums: Index) -> Index:
+        """Return the node that has each checksum of either kind, or -1."""
+        index = find(checksums, np.concatenate(node_checksums(self.graph)))
+        return np.where(index >= 0, index % self.graph.n, -1)
+
+    def contents_digest(self) -> str:
+        """Return the SHA-256 of the features, edges, split and labels."""
+        return graph_digest(self.graph)
+
+    def retained(self, data: PeerData) -> "GraphModel":
+        """Return the GNN without forgotten labels, and nodes of forgotten peers."""
+        graph = retained_graph(self.graph, data)
+        return self if graph is self.graph else self._on_remaining(graph, self.removed)
+
+    def layout(self) -> Layout:
+        """Return the split and the classes in use."""
+        return graph_layout(self.graph)
+
+    def restored(self, rows: Index, layout: Layout) -> "GraphModel":
+        """Return the GNN on the nodes ``rows``, with the layout's split and classes."""
+        return self._on_remaining(restored_graph(self.graph, rows, layout), ())
+
+    def identified(self, data: PeerData) -> PeerData:
+        """Return the data with the names of all nodes, since not all are samples."""
+        return replace(data, node_names=self.graph.names)
 
     def with_removed(self, requests: Sequence[ForgetRequest]) -> "GraphModel":
         """Return the GNN without what requests name, which may be gone already."""
@@ -281,6 +355,7 @@ class GraphModel(ModelOnGraph):
     def graph_conditions(self) -> tuple[Assumption, ...]:
         """What a guarantee for a graph request assumes, instead of ``condition``."""
         conditions: list[Assumption | None] = [*self.graph.conditions, _OWNERS]
+        conditions += self._class_conditions
         if self.start is not None:
             conditions.append(with_initial_weights_assumption(None, None))
         if self.operators:

@@ -28,6 +28,7 @@ from dfl_unlearn.graph.networks.models import Gat, GraphModel, Sgc
 from dfl_unlearn.rng import RngTree
 
 _SMALLEST = 1e-8  # below this eigenvalue the Woodbury identity loses precision
+_RELATIVE_PENALTIES = np.logspace(-3, 2, 11)  # times the mean eigenvalue of H'H
 
 Array = NDArray[np.float64]
 
@@ -80,6 +81,26 @@ class RidgeState:
         if self.inverse is not None:
             return self.inverse @ self.cross
         return np.asarray(cho_solve(self._cholesky_factor(), self.cross))
+
+    def cross_validated(self, rows: int) -> Array:
+        """Return W for the penalty that generalized cross-validation chooses.
+
+        It minimizes ||H W - Y||^2 / (n - df)^2 for n ``rows``, where df is the trace of
+        the hat matrix. Both follow from the sums, since one-hot rows give ||Y||^2 = n.
+        """
+        values, vectors = np.linalg.eigh(self.gram)
+        values = values.clip(min=0)
+        cross = vectors.T @ self.cross
+        energy = np.square(cross).sum(axis=1)
+
+        def criterion(penalty: float) -> float:
+            # With eigenvalues s: ||Y||^2 - sum_k |b_k|^2 (s_k + 2 p) / (s_k + p)^2.
+            error = rows - energy @ ((values + 2 * penalty) / (values + penalty) ** 2)
+            freedom = (values / (values + penalty)).sum()
+            return float(error / (rows - freedom) ** 2)
+
+        penalty = min(_RELATIVE_PENALTIES * (values.mean() or 1.0), key=criterion)
+        return np.asarray(vectors @ (cross / (values + penalty)[:, None]))
 
     def with_rows_replaced(
         self, out: tuple[Array, Array], into: tuple[Array, Array]

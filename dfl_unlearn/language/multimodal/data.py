@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from typing import Any, ClassVar
 
 import numpy as np
@@ -31,6 +32,14 @@ class VisualQA(QAPair):
 
     picture: Picture | None = None
     masked: tuple[str, ...] = ()
+
+    def contents(self) -> list[str]:
+        """Return the texts, and the size and hash of the image."""
+        if self.picture is None:
+            return super().contents()
+        pixels = np.asarray(self.picture)
+        digest = sha256(pixels.tobytes()).hexdigest()
+        return [*super().contents(), str(pixels.shape), digest]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -156,6 +156,8 @@ _OF_GRAPHS = frozenset({"edges", "feature_dims"})  # omitted from requests on sa
 def request_to_dict(request: ForgetRequest) -> dict[str, Any]:
     """Serialize a request to JSON values; the inverse of ``request_from_dict``."""
     values = stored_fields(request)
+    values.pop("by_index", None)  # every stored request is by index
+    values.pop("any_owner", None)
     if request.about_graph:
         return values
     return {name: values[name] for name in values if name not in _OF_GRAPHS}
@@ -168,6 +170,7 @@ def request_from_dict(values: Mapping[str, Any]) -> ForgetRequest:
             **{name: value for name, value in values.items() if name != "format"},
             "items": tuple(tuple(rows) for rows in values["items"]),
             "peers": tuple(values["peers"]),
+            "by_index": "edges" in values,
             "coalesced": tuple(values.get("coalesced", ())),  # absent in older folders
             "test_items": tuple(values.get("test_items", ())),
             **{name: _lists_to_tuples(values[name]) for name in _OF_GRAPHS & {*values}},

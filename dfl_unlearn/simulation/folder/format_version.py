@@ -1,6 +1,6 @@
 """Format version of a manifest: the lowest that no released version can misread.
 
-Readers ignore unknown entries. Formats 2 to 5 signal that some entries must not be
+Readers ignore unknown entries. Formats 2 to 6 signal that some entries must not be
 ignored; without them an entry keeps its older meaning. See ``docs/formats.md``.
 """
 
@@ -12,7 +12,7 @@ from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.trained_run import IMPORTED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
-FORMAT = 5
+FORMAT = 6
 NEXT = "next"
 JOINS = "joins"
 """Key of the peers that joined; ``topology`` and ``data`` describe the others."""
@@ -36,6 +36,8 @@ LAYERS = "corrected_layers"
 """Key of a run whose adapters or instance normalization 0.3.0 would treat otherwise."""
 GRAPH = "graph"
 """Key of what was removed from a GNN's graph, and of the remaining graph's hash."""
+CONTENTS = "contents"
+"""Key in a data entry with the digest of the graph or texts that the model holds."""
 ERASED, ERASING = "erased", "erasing"
 """Keys of the number of erased requests, and of the personal state's former digest."""
 ERASED_STATE = "erased_state"
@@ -51,6 +53,8 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     if manifest.get(NEXT):  # any reader of the folder would complete this commit
         coming = _with_format_version(manifest[NEXT])
         return {**manifest, NEXT: coming, "format": coming["format"]}
+    if CONTENTS in manifest["data"]:
+        return {**manifest, "format": 6}
     if GRAPH in manifest or LAYERS in manifest:
         return {**manifest, "format": 5}
     if _has_later_table(manifest):

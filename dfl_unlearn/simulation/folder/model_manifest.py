@@ -46,7 +46,13 @@ from dfl_unlearn.simulation.folder.config_and_request_json import (
     request_from_dict,
     request_to_dict,
 )
-from dfl_unlearn.simulation.folder.format_version import COLUMN, GRAPH, LAYERS, RULES
+from dfl_unlearn.simulation.folder.format_version import (
+    COLUMN,
+    CONTENTS,
+    GRAPH,
+    LAYERS,
+    RULES,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 START = "start.safetensors"
@@ -110,16 +116,16 @@ def _has_corrected_layers(module: nn.Module) -> bool:
     return adapters_need_config(module) or bool(layers_with_unused_statistics(module))
 
 
-def graph_entry(model: FlatModel) -> dict[str, Any]:
+def graph_entry(model: FlatModel | None) -> dict[str, Any]:
     """Return the manifest's entry for a GNN whose graph a request has changed."""
     if not isinstance(model, ModelOnGraph) or not model.removed:
         return {}
     removed = [request_to_dict(request) for request in model.removed]
-    return {GRAPH: {"removed": removed, "fingerprint": model.graph_fingerprint()}}
+    return {GRAPH: {"removed": removed, "fingerprint": model.contents_digest()}}
 
 
 def _on_remaining_graph(model: FlatModel, entry: Mapping[str, Any]) -> FlatModel:
-    """Apply a run's graph requests to the supplied GNN, and verify what remains."""
+    """Apply the graph requests of a folder of format 5, and verify what remains."""
     if isinstance(model, ModelOnGraph):
         remaining = model.with_removed([*map(request_from_dict, entry["removed"])])
         if remaining.graph_fingerprint() == entry["fingerprint"]:
@@ -151,7 +157,7 @@ def read_model(
         found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
     else:
         found = _rebuild_plain_model(recipe, model, data)
-    if GRAPH in manifest:
+    if GRAPH in manifest and CONTENTS not in manifest["data"]:
         found = _on_remaining_graph(found, manifest[GRAPH])
     if "params" not in start:  # version 0.1.0 always initialized at random
         return found.starting_from(None) if _is_custom_module(found) else found

@@ -34,6 +34,7 @@ from dfl_unlearn.data.source_row_positions import (
 )
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.errors import DataError, DflUnlearnError
+from dfl_unlearn.models.held_data import Layout, ModelWithData
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     TOLERANCE,
     relative_distance,
@@ -64,6 +65,11 @@ from dfl_unlearn.simulation.folder.format_version import (
     RETAINED,
     STATISTICS,
 )
+from dfl_unlearn.simulation.folder.held_records import (
+    PREFIX,
+    contents_entry,
+    layout_arrays,
+)
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 LAYOUT = "data-layout.safetensors"
@@ -76,11 +82,18 @@ JOINED_ROWS = (
 
 
 def retained_entry(
-    known: Mapping[str, Any], data: PeerData
+    known: Mapping[str, Any], data: PeerData, held: ModelWithData | None = None
 ) -> tuple[dict[str, Any], dict[str, bytes]]:
-    """Return the manifest's data entry for ``data``, and the new files it needs."""
+    """Return the manifest's data entry for ``data``, and the new files it needs.
+
+    ``held`` is the result of ``records_to_store``.
+    """
     entry = {key: x for key, x in known.items() if key != "source_fingerprint"}
-    files = {LAYOUT: bytes(to_safetensors(LAYOUT, vars(SourceLayout.of(data))))}
+    arrays = dict(vars(SourceLayout.of(data)))
+    if held is not None:
+        entry |= contents_entry(held)
+        arrays |= layout_arrays(held, data)
+    files = {LAYOUT: bytes(to_safetensors(LAYOUT, arrays))}
     if "transform" not in known and (tensors := transform_tensors(data)):
         files[TRANSFORM] = bytes(to_safetensors(TRANSFORM, tensors))
         entry["transform"] = tensors_digest(tensors)
@@ -109,13 +122,25 @@ def retained_entry(
 
 
 def store_retained_entry(
-    folder: RunFolder, known: Mapping[str, Any], data: PeerData
+    folder: RunFolder,
+    known: Mapping[str, Any],
+    data: PeerData,
+    held: ModelWithData | None = None,
 ) -> dict[str, Any]:
     """Write the files of ``retained_entry`` and return the entry."""
-    entry, files = retained_entry(known, data)
+    entry, files = retained_entry(known, data, held)
     for rel, content in files.items():
         folder.write_bytes(rel, content, private=True)
     return entry
+
+
+def read_layout(folder: RunFolder, *, of_records: bool = False) -> Layout:
+    """Read the stored layout of the samples, or of the records that a model holds."""
+    return {
+        name.removeprefix(PREFIX): tensor.numpy()
+        for name, tensor in folder.read_tensors(LAYOUT).items()
+        if name.startswith(PREFIX) == of_records
+    }
 
 
 def read_retained_data(
@@ -194,8 +219,7 @@ def _candidates(
         yield from _if_complete(given, manifest)
         source = with_stored_statistics(given, known)
     source = with_stored_inputs(source, known)
-    tensors = folder.read_tensors(LAYOUT)
-    layout = SourceLayout(**{name: x.numpy() for name, x in tensors.items()})
+    layout = SourceLayout(**read_layout(folder))
     if given is None and source.preprocessing is not None:
         # A saved index is read as a feature once deleted rows have left gaps in it.
         columns = {each[0]: None for each in source.preprocessing.inputs if each}

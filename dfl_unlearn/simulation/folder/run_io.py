@@ -15,6 +15,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,7 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.held_data import retained_model
 from dfl_unlearn.rng import RngTree, noise_self_check
 from dfl_unlearn.simulation.folder.commit_request import (
     FINAL,
@@ -88,12 +90,18 @@ from dfl_unlearn.simulation.folder.data_manifest import (
 from dfl_unlearn.simulation.folder.earlier_events import with_events
 from dfl_unlearn.simulation.folder.feature_verification import write_transform
 from dfl_unlearn.simulation.folder.format_version import (
+    CONTENTS,
     ERASING,
     FORMAT,
     JOINS,
     NEXT,
     RETAINED,
     write_manifest,
+)
+from dfl_unlearn.simulation.folder.held_records import (
+    contents_entry,
+    read_with_records,
+    records_to_store,
 )
 from dfl_unlearn.simulation.folder.joined_peers import (
     initial_peers_data,
@@ -109,6 +117,7 @@ from dfl_unlearn.simulation.folder.model_manifest import (
     write_initial_params,
 )
 from dfl_unlearn.simulation.folder.retained_data import (
+    read_layout,
     read_retained_data,
     store_retained_entry,
 )
@@ -194,7 +203,8 @@ def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
                 for join, after in zip(run.joins, later, strict=True)
             ]
         if run.carried_out or HELD_OUT in run.info:
-            begun["data"] = store_retained_entry(folder, begun["data"], data)
+            held = records_to_store(begun, run)
+            begun["data"] = store_retained_entry(folder, begun["data"], data, held)
         begun["keyed"] = run.keyed
         begun["start"] = write_initial_params(folder, run.model)
         return write_finished_run(folder, begun, replace(run, ledger=ledger))
@@ -444,15 +454,31 @@ def read_data_and_model(
     if model is not None:
         kinds = FlatModel, nn.Module, str
         validate.of_type(kinds, why="or None for a built-in one", model=model)
+    read = partial(_read_samples_and_model, folder, manifest, error=error)
+    if CONTENTS not in manifest["data"] or data is None or model is None:
+        return read(data, model)
+    committed = RETAINED in manifest["data"]
+    layout = read_layout(folder, of_records=True) if committed else {}
+    return read_with_records(manifest, layout, data, model, read)
+
+
+def _read_samples_and_model(
+    folder: RunFolder,
+    manifest: Mapping[str, Any],
+    data: PeerData | None,
+    model: FlatModel | nn.Module | None,
+    error: type[DflUnlearnError],
+) -> tuple[PeerData, FlatModel]:
     if manifest.get(JOINS):
         data = None if data is None else initial_peers_data(manifest, data)
         initial = without_joins(manifest)
-        data, model = read_data_and_model(folder, initial, data, model, error)
+        data, model = _read_samples_and_model(folder, initial, data, model, error)
         return with_joined_peers(folder, manifest, data), model
     try:
         return _read_initial_data_and_model(folder, manifest, data, model, error)
     except error:
-        if data is not None and getattr(model, "reads_texts", False):
+        earlier = CONTENTS not in manifest["data"]
+        if earlier and data is not None and getattr(model, "reads_texts", False):
             # Up to version 0.3.0, ``language.peers_of`` made every text a test sample.
             reader: Any = model
             data = replace(data, test=reader.rows(range(len(reader.texts))))
@@ -631,6 +657,7 @@ def initial_manifest(
     """Return the manifest of a run before its first round."""
     if DESCRIBED in (data.recipe or ()):  # the data of another run, which peers joined
         data = replace(data, recipe=None)
+    held = retained_model(model, data)
     return {
         "formats": dict(FORMATS),
         "run": name,
@@ -638,11 +665,11 @@ def initial_manifest(
         "ahead": 0,
         "state": None,
         "training": config_to_dict(config),
-        "data": data_entry(data),
+        "data": data_entry(data) | contents_entry(held),
         "model": None if model.recipe is None else dict(model.recipe),
         **module_rules_entry(model),
         **aggregation_entry(config, model),
-        **graph_entry(model),
+        **graph_entry(held),
         "topology": topology_entry(topology),
         "record": None,
         "forgotten": [],

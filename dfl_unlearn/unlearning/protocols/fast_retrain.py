@@ -82,6 +82,7 @@ class FastRetrain(SupportAttributes):
         claim="exact",
         reads=frozenset({"samples"}),
         serves_local_layers=False,
+        serves_graphs=True,
         refits_preprocessing=True,
     )
 

@@ -14,8 +14,6 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import from_json, to_json, together
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
@@ -310,7 +308,7 @@ def _attempt_identity(
         "round": run.state.round,
         "ledger": list(run.ledger.head),
     }
-    if run.refusals.conditions(np.flatnonzero(request.mask(run.data))):
+    if run.refusals.conditions(request.affected_rows(run.data)):
         attempt["refused"] = True
     plain: dict[str, Any] = from_json(to_json(ATTEMPT, attempt))
     return plain

@@ -1,6 +1,7 @@
 """Removal of forgotten ids, labels and images from a run's manifest and experiment."""
 
 from collections.abc import Mapping, Sequence
+from itertools import chain, count
 from typing import Any
 
 import numpy as np
@@ -73,6 +74,8 @@ class ErasedNames:
             request["ids"] = [
                 x if x in self._ids else _PLACEHOLDER for x in form["ids"]
             ]
+        if form.get("kind") == "graph":
+            request |= _without_node_names(form)
         if "label" in form and not self._remains(form["label"]):
             request["label"] = _PLACEHOLDER
         return request
@@ -82,6 +85,19 @@ class ErasedNames:
             return class_with_label(self._data, label) not in self._absent
         except InvalidForgetSetError:  # it has been erased from the classes
             return False
+
+
+def _without_node_names(form: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the nodes and edges of a request by name, with a placeholder for each."""
+    nodes, edges = form.get("nodes", ()), form.get("edges", ())
+    if not any(isinstance(node, str) for node in chain(nodes, *edges)):
+        return {}
+    placeholders = (f"{_PLACEHOLDER} {k}" for k in count())
+    erased = {
+        "nodes": [next(placeholders) for _ in nodes],
+        "edges": [[next(placeholders) for _ in edge] for edge in edges],
+    }
+    return {key: value for key, value in erased.items() if value}
 
 
 def _without_concepts(value: Any) -> Any:

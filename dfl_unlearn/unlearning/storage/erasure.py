@@ -35,6 +35,7 @@ from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
 from dfl_unlearn.engine.run_events import RunEvent
 from dfl_unlearn.engine.trained_run import HELD_OUT, IMPORTED, TrainedRun
 from dfl_unlearn.errors import MissingInputError, StoreWriteError
+from dfl_unlearn.models.held_data import with_cleared_tests_forgotten
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.folder.commit_request import (
     CORRECTIONS,
@@ -51,7 +52,9 @@ from dfl_unlearn.simulation.folder.format_version import (
     RETAINED,
     write_manifest,
 )
+from dfl_unlearn.simulation.folder.held_records import records_to_store
 from dfl_unlearn.simulation.folder.joined_peers import initial_peers_data
+from dfl_unlearn.simulation.folder.model_manifest import graph_entry
 from dfl_unlearn.simulation.folder.retained_data import (
     DEPARTED_TESTS,
     LAYOUT,
@@ -256,14 +259,17 @@ def _rewrite_files(
 def _erased_manifest(
     folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun
 ) -> dict[str, Any]:
-    data = store_retained_entry(
-        folder, manifest["data"], initial_peers_data(manifest, run.data)
+    held = records_to_store(manifest, run)
+    samples = initial_peers_data(
+        manifest, with_cleared_tests_forgotten(run.data, run.model)
     )
+    data = store_retained_entry(folder, manifest["data"], samples, held)
     data[RETAINED].pop(DEPARTED_TESTS, None)
     return {key: x for key, x in manifest.items() if key not in ("final", ERASING)} | {
         ERASED: _committed_requests(run),
         ERASED_STATE: manifest["state"],
         "data": ErasedNames(run.data).in_data_entry(data),
+        **graph_entry(held),
         "record": None,
         "info": {key: x for key, x in manifest["info"].items() if key in _KEPT_INFO}
         | run.events_entry(RunEvent(kind="erasure", round=run.state.round)),

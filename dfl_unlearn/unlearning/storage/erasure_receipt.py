@@ -13,11 +13,12 @@ from dfl_unlearn.data.joined_peers import FIRST
 from dfl_unlearn.data.preprocessing_assumptions import (
     statistics_cover_forgotten_rows,
 )
+from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.personal_state import peers_with_operators
 from dfl_unlearn.engine.trained_run import HELD_OUT, TrainedRun, state_digest
+from dfl_unlearn.models.held_data import ModelWithData
 from dfl_unlearn.simulation.folder.commit_request import KEPT, NOT_ERASED
 from dfl_unlearn.simulation.folder.feature_verification import transform_tensors
-from dfl_unlearn.simulation.folder.model_manifest import graph_entry
 from dfl_unlearn.simulation.folder.retained_data import JOINED_ROWS
 from dfl_unlearn.unlearning.requests.table_statistics import with_statistics_for
 
@@ -70,7 +71,7 @@ def receipt_text(run: TrainedRun, name: str, day: str, foreign: Sequence[str]) -
         ),
         "the retained samples of peers that joined": run.joins,
         "the indices of the nodes, edges and features that graph requests name": (
-            graph_entry(run.model)
+            _graph_requests(run)
         ),
         "the owners' deletion operators, which mark the forget set's neighbours": (
             peers_with_operators(run.personal)
@@ -80,6 +81,8 @@ def receipt_text(run: TrainedRun, name: str, day: str, foreign: Sequence[str]) -
         ),
     }
     files = f"{_FILES}; but {JOINED_ROWS}" if FIRST in (data.recipe or ()) else _FILES
+    if isinstance(run.model, ModelWithData):
+        files = f"the files of your {run.model.contents}: {run.model.editing}"
     lines = [
         f"Erasure receipt of the run {name}",
         f"Date: {day} (UTC)",
@@ -133,19 +136,26 @@ def _statistics_lines(run: TrainedRun) -> Iterator[str]:
         )
 
 
+def _graph_requests(run: TrainedRun) -> dict[str, ForgetRequest]:
+    removed = run.model.removed if isinstance(run.model, ModelWithData) else ()
+    return {request.request_id: request for request in removed}
+
+
 def _request_lines(run: TrainedRun) -> Iterator[str]:
     labels = run.topology.labels
     for past, certificate in zip(run.carried_out, run.certificates, strict=True):
         samples = sum(past.rows.values())
         held_out = not samples and run.data.preprocessing is not None
         size = "only test samples" if held_out else counted(samples, "sample")
+        if on_graph := _graph_requests(run).get(past.request_id):
+            size = describe_request(on_graph, labels)
         head = f"- {past.request_id}, {size}"
         if certificate is None:
             yield f"{head}: no certificate, so the models may still depend on them"
         else:
             yield f"{head}: {_status(certificate)}, by {certificate.method}"
         owners = (f"{n:,} of {format_peer(labels, i)}" for i, n in past.rows.items())
-        if not held_out:
+        if samples:
             yield f"  Samples: {', '.join(owners)}"
         yield from _guarantee_lines(certificate) if certificate else ()
     for certificate in map(Certificate.from_json, run.info.get(HELD_OUT, ())):

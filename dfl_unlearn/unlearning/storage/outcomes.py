@@ -31,6 +31,7 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     with_this_platform,
 )
 from dfl_unlearn.simulation.folder.format_version import STATISTICS, write_manifest
+from dfl_unlearn.simulation.folder.held_records import records_to_store
 from dfl_unlearn.simulation.folder.joined_peers import (
     initial_peers_data,
     retained_joins,
@@ -177,15 +178,16 @@ def commit_outcome(
         place = _ensure_saved(outcome, folder)
         platforms = stored_platforms(folder.read_json(f"{place}/{ATTEMPT}"))
         info = with_this_platform(manifest["info"], platforms)
-        retained = outcome.data.without(outcome.request)
+        retained = applied.data
+        held = records_to_store(manifest, applied)
         entry, files = retained_entry(
-            manifest["data"], initial_peers_data(manifest, retained)
+            manifest["data"], initial_peers_data(manifest, retained), held
         )
         after = {
             **manifest,
             "forgotten": [*manifest["forgotten"], request_to_dict(outcome.request)],
             "data": entry,
-            **graph_entry(applied.model),
+            **graph_entry(held),
             **retained_joins(manifest, retained),
             "round": outcome.state.round,
             "ahead": applied.ahead,
@@ -239,7 +241,9 @@ def _commit_held_out(outcome: Outcome, folder: RunFolder) -> TrainedRun:
         manifest, present = read_manifest_and_state(folder)
         _check_not_stale(folder, outcome, present, manifest)
         data = initial_peers_data(manifest, after.data)
-        entry = store_retained_entry(folder, manifest["data"], data)
+        entry = store_retained_entry(
+            folder, manifest["data"], data, records_to_store(manifest, after)
+        )
         info = {**manifest["info"], HELD_OUT: after.info[HELD_OUT]}
         write_manifest(folder, {**manifest, "data": entry, "info": info})
     return read_run(folder.root, data=outcome.run.data, model=outcome.run.model)

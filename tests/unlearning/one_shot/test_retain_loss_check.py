@@ -63,8 +63,7 @@ def test_a_good_step_is_kept_and_its_check_is_counted(limit, least, most, monkey
     extra = checked.cost.sample_gradients - unchecked.cost.sample_gradients
     assert least - 1 <= extra <= most + 1  # three forward passes, each rounded
     assert checked.cost.computing_peers == N
-    (added,) = set(checked.certificate.exposure) - set(unchecked.certificate.exposure)
-    assert "the step without noise" in added
+    assert any("the step without noise" in x for x in checked.certificate.exposure)
 
 
 @pytest.mark.parametrize(

@@ -142,7 +142,7 @@ class AtPeer(AtPeerFields, SupportAttributes):
             method: A registered method, its class or its name. A name, a class or an
                 object with all defaults gets hyperparameters chosen for networks. Any
                 other object keeps its own. So does every ``R2d`` object, whose defaults
-                ask for a guarantee.
+                ask for a guarantee, and every ``GraphEditor`` object.
 
         Returns:
             The protocol; change it with ``dataclasses.replace``.
@@ -154,7 +154,7 @@ class AtPeer(AtPeerFields, SupportAttributes):
         if isinstance(method, type):
             method = methods.name_of(method)
         if not takes_rows(built := named(method, "method")):
-            return graph_method_protocol(built)
+            return graph_method_protocol(built, by_name=isinstance(method, str))
         return AtPeer(**network_fields(method))
 
     @property
@@ -197,11 +197,11 @@ class AtPeer(AtPeerFields, SupportAttributes):
         return choose_variant(self).unlearn(ProtocolContext(self, run, request, rng))
 
 
-def graph_method_protocol(method: object) -> AtPeer:
+def graph_method_protocol(method: object, *, by_name: bool = False) -> AtPeer:
     """Return the protocol that a method for graphs stands for."""
     from dfl_unlearn.graph.at_peer import graph_protocol_fields
 
-    return AtPeer(**graph_protocol_fields(method))
+    return AtPeer(**graph_protocol_fields(method, by_name=by_name))
 
 
 def choose_variant(protocol: AtPeerFields) -> RequesterVariant:

@@ -136,6 +136,8 @@ class MeanModelVariant(NewtonVariant):
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return the bound after one step that is solved exactly."""
+        if request.about_graph:
+            return infinite_bound("for a request that changes the neighbours' inputs")
         theta = self.starting_models(run).mean(0)
         return bound_after_one_newton_step(self.protocol, run, request, theta)
 

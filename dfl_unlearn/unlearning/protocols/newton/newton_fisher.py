@@ -103,7 +103,14 @@ class NewtonFisher(NewtonFields, SupportAttributes):
     def supports(self) -> ProtocolSupport:
         """What it supports with these hyperparameters."""
         secret = self.state_policy == "secret_state"
+        # Only the bound by the measured gradient holds whatever a request changes (D4).
+        # The other variants subtract the gradients of independent samples.
+        measured = type(self._variant) is mean_model_variant.MeanModelVariant
+        plain = self.curvature == "exact_cg" and not (
+            self.assume_stationary or self.convex_head or self.views
+        )
         return ProtocolSupport(
+            serves_graphs=measured and plain,
             reads=CORRECTS | {"unreleased state"} if secret else CORRECTS,
             needs=frozenset({"training_residual"} if self.alone else ()),
             claim="certified",
