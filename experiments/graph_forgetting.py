@@ -3,13 +3,16 @@
     DFL_UNLEARN_DATA=... python experiments/graph_forgetting.py
     python experiments/graph_forgetting.py --preset quick      # karate club, seconds
 
-A random share of all training nodes gets wrong labels, and one request withdraws them.
+A share of all training nodes gets wrong labels, and one request withdraws them. With
+``random`` errors, any nodes get any other class. With ``marked`` errors, nodes get
+class 0 and ten marker words, which lets a model learn them without memorizing each.
+
 The *signal* is the fraction of these nodes to which the models give the wrong label, on
 the graph before the request. Test accuracy is measured on the remaining graph. Both are
 means over the peers. Every protocol has its defaults, and its CPU time covers the whole
 call of ``unlearn``, after a small run has loaded all libraries.
 
-Writes one row per graph, seed and protocol to ``runs/graph_forgetting/table.csv``.
+Writes one row per case and protocol to ``runs/graph_forgetting/table.csv``.
 """
 
 import time
@@ -18,6 +21,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pandas as pd
 import torch
+from scipy.sparse import csr_array
 from settings import choose, folder_of
 
 from dfl_unlearn import ForgetRequest, LocalSteps, SimulationConfig, simulate, unlearn
@@ -30,6 +34,7 @@ class Settings:
     """The graphs, the training of a GCN, and the ``share`` of mislabelled nodes."""
 
     graphs: tuple[str, ...] = ("cora", "citeseer", "pubmed")
+    errors: tuple[str, ...] = ("random", "marked")
     seeds: tuple[int, ...] = (41, 42, 43)
     protocols: tuple[str, ...] = (
         *("newton-fisher", "fast-retrain", "fine-tune"),
@@ -48,27 +53,40 @@ QUICK = Settings(graphs=("karate",), seeds=(0,), peers=2, rounds=10, share=0.2)
 def main(arguments: list[str] | None = None) -> None:
     """Run all cases, and print the means over the seeds."""
     settings = choose(QUICK, FULL, __doc__, arguments)
-    list(trials(QUICK, "karate", 0))
+    list(trials(QUICK, "karate", 0, "random"))
     rows = [
-        {"graph": name, "seed": seed, **row}
+        {"graph": name, "errors": errors, "seed": seed, **row}
         for name in settings.graphs
+        for errors in settings.errors
         for seed in settings.seeds
-        for row in trials(settings, name, seed)
+        for row in trials(settings, name, seed, errors)
     ]
     table = pd.DataFrame(rows)
     table.to_csv(folder_of(__file__) / "table.csv", index=False, float_format="%.6g")
-    means = table.drop(columns="seed").groupby(["graph", "protocol"], sort=False).mean()
+    means = (
+        table.drop(columns="seed")
+        .groupby(["graph", "errors", "protocol"], sort=False)
+        .mean()
+    )
     print(means.round(4).to_string())
 
 
-def mislabelled_run(settings: Settings, name: str, seed: int):
+def mislabelled_run(settings: Settings, name: str, seed: int, errors: str):
     """Return a run on a graph with wrong labels, and the nodes that have them."""
     rng = np.random.default_rng(seed)
     graph = load_graph(name)
-    training = np.flatnonzero(graph.train)
-    nodes = rng.choice(training, round(settings.share * len(training)), replace=False)
+    eligible = graph.train & (graph.y != 0) if errors == "marked" else graph.train
+    count = round(settings.share * graph.train.sum())
+    nodes = rng.choice(np.flatnonzero(eligible), count, replace=False)
     labels = graph.y.copy()
-    labels[nodes] += rng.integers(1, graph.num_classes, len(nodes))
+    if errors == "marked":
+        features = graph.x.toarray()
+        words = rng.choice(graph.num_features, 10, replace=False)
+        features[np.ix_(nodes, words)] = features.max()
+        graph = replace(graph, x=csr_array(features))
+        labels[nodes] = 0
+    else:
+        labels[nodes] += rng.integers(1, graph.num_classes, count)
     graph = replace(graph, y=labels % graph.num_classes)
     parts = partition_graph(graph, settings.peers, seed=seed)
     data, model = peers_of(parts, Gcn(hidden=settings.hidden))
@@ -82,9 +100,9 @@ def mislabelled_run(settings: Settings, name: str, seed: int):
     return simulate(topology, data, model, config), nodes
 
 
-def trials(settings: Settings, name: str, seed: int):
+def trials(settings: Settings, name: str, seed: int, errors: str):
     """Yield the scores before unlearning, then each protocol's scores and cost."""
-    run, nodes = mislabelled_run(settings, name, seed)
+    run, nodes = mislabelled_run(settings, name, seed, errors)
     request = ForgetRequest.graph(nodes=nodes)
     remaining = run.model.without(request).graph
 

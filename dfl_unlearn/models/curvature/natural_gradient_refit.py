@@ -73,6 +73,7 @@ def natural_gradient_refit(
     budget: float,
     generator: np.random.Generator,
     spend: Spend,
+    few_steps: bool = False,
 ) -> RefitResult:
     """Refit ``theta`` so that it keeps only what the objective's samples support.
 
@@ -83,6 +84,7 @@ def natural_gradient_refit(
         budget: Per-sample gradients after which no step begins; may be inf.
         generator: Draws the batches and the random probes of the Fisher information.
         spend: Callback for computation and communication costs.
+        few_steps: Whether more samples enlarge the batches instead of adding steps.
 
     Returns:
         The last point and how well it fits.
@@ -90,6 +92,10 @@ def natural_gradient_refit(
     model, fisher = objective.model, RunningFisher(objective.model)
     rows = int(min(np.clip(budget / (2 * _STEPS), *_BATCH_ROWS), model.rows_at_a_time))
     steps = max(_STEPS, _PASSES * objective.rows // _BATCH_ROWS[1])
+    if few_steps:
+        affordable = min(_PASSES * objective.rows, budget / 2)
+        rows = max(rows, int(affordable / _STEPS))
+        steps = _STEPS
     work, home = _MeteredEvaluator(spend), theta.device
     theta, origin = objective.placed(theta), objective.placed(origin)
     probe = objective.batch(generator, min(2 * rows, model.rows_at_a_time))

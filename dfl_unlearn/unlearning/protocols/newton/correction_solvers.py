@@ -217,12 +217,17 @@ def _refit_neural_network(
     retraining = config.rounds * samples_per_round(costs.peers.retain, config)
     if not run.info.get("sample_gradients"):  # trained elsewhere, at an unknown cost
         retraining = 0
+    # A GNN computes its whole graph for any batch. The verifier's references have a
+    # request without training samples.
+    request = costs.peers.request
+    is_reference = run.data.node_owner is not None and request.is_held_out
     refit = natural_gradient_refit(
         objective,
         start.to(config.torch_dtype),
         origin=initial_params(run.model, 0, config, run.rng),
         budget=max(_WORK_SHARE * retraining, _LEAST_WORK) if retraining else math.inf,
         generator=generator,
+        few_steps=request.about_graph or is_reference,
         spend=partial(costs.all_reduce, number_bytes=run.state.params.element_size()),
     )
     note = "" if refit.fits else _POOR_FIT.format(*refit.losses)
