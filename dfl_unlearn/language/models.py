@@ -93,6 +93,7 @@ class LanguageModel(ModelWithData):
     """
 
     reads_texts = True
+    can_grow = True
     contents = "texts"
     editing = "you can delete or overwrite the forgotten texts and their images"
 

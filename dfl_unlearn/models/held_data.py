@@ -29,11 +29,13 @@ class ModelWithData(FlatModel, ABC):
             requests change what the retained samples compute, and are listed.
         contents: What the records are, in messages.
         editing: How a user removes forgotten records from the files, as a clause.
+        can_grow: Whether records may be appended, as for a peer that is to join.
     """
 
     removed: tuple[ForgetRequest, ...] = ()
     contents: str
     editing: str
+    can_grow = False
 
     @property
     @abstractmethod

@@ -75,3 +75,16 @@ def test_a_changed_retained_text_is_refused(model, tmp_path):
         with pytest.raises(DataMismatchError, match="run's texts"):
             load_run(tmp_path, **inputs(model, changed(model.texts, 2), shares))
         run = commit_outcome(unlearn(run, ForgetRequest.records(name), "retrain"))
+
+
+def test_a_peer_joins_an_erased_run_with_appended_texts(model, tmp_path):
+    given = inputs(model, model.texts[:6], [[4, 1], [0, 3, 2]])
+    run = simulate("path", **given, config=CONFIG, folder=tmp_path)
+    commit_outcome(unlearn(run, ForgetRequest.records("bob"), "retrain")).erase()
+    given["model"] = model
+    load_run(tmp_path, **given).join(model.rows([6, 7]), [0], ids=["flo", "gus"])
+    run = load_run(tmp_path, **given).train(1)
+    commit_outcome(unlearn(run, ForgetRequest.records("flo"), "retrain")).erase()
+    run = load_run(tmp_path, **given)
+    assert [text.id for text in run.model.texts_of(run.data.local(2))] == ["gus"]
+    assert not {"bob", "flo"} & {text.id for text in run.model.texts}

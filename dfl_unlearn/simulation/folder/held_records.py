@@ -117,9 +117,7 @@ def _as_given(
         return None
     data, checked = read(data, remaining)
     retained = remaining.retained(data)
-    if len(model.present) > count:  # further texts, for a peer that is to join
-        if retained.layout():
-            return None
+    if model.can_grow:
         retained = retained.restored(np.arange(count), {})
     return (data, checked) if _matches(manifest, retained) else None
 
@@ -127,17 +125,22 @@ def _as_given(
 def _restored(
     manifest: Mapping[str, Any], layout: Layout, model: ModelWithData
 ) -> ModelWithData:
-    """Return the model with the retained records in the run's order, and no others."""
+    """Return the model with the retained records in the run's order."""
     wanted = layout["checksums"]
     kept = wanted != 0
     located = model.find_records(wanted)
-    for rows in (np.arange(len(wanted)), located):
+    in_place = np.arange(len(wanted))
+    for rows in (in_place, located):
         if rows[kept].min() < 0 or rows[kept].max() >= len(model.present):
             continue
-        arranged = model.restored(np.where(kept, rows, -1), layout)
-        remaining = _without_removed(manifest, arranged)
-        if remaining is not None and _matches(manifest, remaining):
-            return remaining
+        sources = np.where(kept, rows, -1)
+        remaining = _without_removed(manifest, model.restored(sources, layout))
+        if remaining is None or not _matches(manifest, remaining):
+            continue
+        if rows is in_place and model.can_grow and len(model.present) > len(rows):
+            further = np.arange(len(rows), len(model.present))
+            return model.restored(np.r_[sources, further], layout)
+        return remaining
     if absent := np.flatnonzero(kept & (located < 0)).tolist():
         raise _mismatch(model, f"others at the former indices {first_few(absent)}")
     raise _mismatch(model, "other edges, labels or features")
