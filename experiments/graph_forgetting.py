@@ -5,7 +5,7 @@
 
 A share of all training nodes gets wrong labels, and one request withdraws them. With
 ``random`` errors, any nodes get any other class. With ``marked`` errors, nodes get
-class 0 and ten marker words, which lets a model learn them without memorizing each.
+class 0 and ten new words, which lets a model learn them without memorizing each.
 
 The *signal* is the fraction of these nodes to which the models give the wrong label, on
 the graph before the request. Test accuracy is measured on the remaining graph. Both are
@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pandas as pd
 import torch
-from scipy.sparse import csr_array
+from scipy.sparse import csr_array, hstack
 from settings import choose, folder_of
 
 from dfl_unlearn import ForgetRequest, LocalSteps, SimulationConfig, simulate, unlearn
@@ -35,7 +35,7 @@ class Settings:
 
     graphs: tuple[str, ...] = ("cora", "citeseer", "pubmed")
     errors: tuple[str, ...] = ("random", "marked")
-    seeds: tuple[int, ...] = (41, 42, 43)
+    seeds: tuple[int, ...] = (51, 52, 53)
     protocols: tuple[str, ...] = (
         *("newton-fisher", "fast-retrain", "fine-tune"),
         *("graph-editor", "idea", "gnn-delete"),
@@ -46,6 +46,7 @@ class Settings:
     share: float = 0.05
 
 
+LEARNING_RATES = {"pubmed": 0.2}  # chosen by validation accuracy; the others have 0.5
 FULL = Settings()
 QUICK = Settings(graphs=("karate",), seeds=(0,), peers=2, rounds=10, share=0.2)
 
@@ -75,15 +76,15 @@ def mislabelled_run(settings: Settings, name: str, seed: int, errors: str):
     """Return a run on a graph with wrong labels, and the nodes that have them."""
     rng = np.random.default_rng(seed)
     graph = load_graph(name)
+    graph = replace(graph, x=graph.x.sign())  # PubMed's word weights become indicators
     eligible = graph.train & (graph.y != 0) if errors == "marked" else graph.train
     count = round(settings.share * graph.train.sum())
     nodes = rng.choice(np.flatnonzero(eligible), count, replace=False)
     labels = graph.y.copy()
     if errors == "marked":
-        features = graph.x.toarray()
-        words = rng.choice(graph.num_features, 10, replace=False)
-        features[np.ix_(nodes, words)] = features.max()
-        graph = replace(graph, x=csr_array(features))
+        markers = np.zeros((graph.n, 10), np.float32)
+        markers[nodes] = graph.x.max()
+        graph = replace(graph, x=csr_array(hstack([graph.x, markers])))
         labels[nodes] = 0
     else:
         labels[nodes] += rng.integers(1, graph.num_classes, count)
@@ -92,7 +93,12 @@ def mislabelled_run(settings: Settings, name: str, seed: int, errors: str):
     data, model = peers_of(parts, Gcn(hidden=settings.hidden))
     rounds = settings.rounds
     decay = (round(0.7 * rounds), 0.3), (round(0.85 * rounds), 0.1)
-    local = LocalSteps(batch_size=None, learning_rate=0.5, momentum=0.9, lr_steps=decay)
+    local = LocalSteps(
+        batch_size=None,
+        learning_rate=LEARNING_RATES.get(name, 0.5),
+        momentum=0.9,
+        lr_steps=decay,
+    )
     config = SimulationConfig(
         rounds=rounds, seed=seed, local=local, evaluate_every=rounds
     )
