@@ -206,6 +206,21 @@ def test_the_costs_of_unlearning_on_mnist_are_those_of_the_committed_table():
     )
 
 
+def test_the_table_of_citation_graphs_is_the_committed_table():
+    table = pd.read_csv(EXPECTED / "graph_forgetting.csv")
+    for row in table_rows(RESULTS, "marked (%)"):
+        graph = table[table.graph == row.pop("graph").lower()]
+        own = graph[graph.protocol == row.pop("protocol").strip("`")]
+        retraining = graph[graph.protocol == "retrain"]
+        measured = {
+            **own.groupby("errors").signal.mean(),
+            "test accuracy": own.accuracy.mean(),
+            "CPU time": own.seconds.sum() / retraining.seconds.sum(),
+        }
+        for title, cell in row.items():
+            assert rounds_to(100 * measured[title.removesuffix(" (%)")], cell or "0")
+
+
 def test_the_verdict_on_dual_optim_is_that_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "compare_methods_mnist_dual.csv")
     for column in ("gap", "std"):
