@@ -924,6 +924,8 @@ def _format_model(run: TrainedRun) -> str:
         words += f", {len(run.model.statistics):,} running statistics"
     if name == "linearized":
         return f"{words}, network: {recipe['network']}"
+    if run.model.reads_texts and not run.model.keeps_start:
+        return f"{words}, random initial values of these parameters"
     if getattr(run.model, "start", None) is not None:
         return f"{words}, user-supplied initial weights"
     drawn = run.history is not None and not run.imported

@@ -6,9 +6,11 @@ still scores 5/6. The answer is therefore also searched for the fact itself.
 """
 
 import math
+import unicodedata
 import zlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
+from itertools import chain, groupby
 from typing import Any, Literal
 
 import numpy as np
@@ -26,6 +28,7 @@ from dfl_unlearn.language.texts import Document, QAPair, Text
 
 Array = NDArray[np.float64]
 _ROWS = 64
+_UNSPACED = ("CJK", "HIRAGANA", "KATAKANA", "THAI", "LAO", "KHMER", "MYANMAR")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -66,13 +69,13 @@ def scores(
 ) -> TextScores:
     """Return the scores of generated answers and likelihoods on some questions.
 
-    ``texts`` must not be empty; an answer has at most ``most_tokens`` tokens.
+    ``texts`` must not be empty. An answer has at most ``most_tokens`` tokens, unless a
+    true one needs more.
     """
     check_installed("rouge_score")  # fail before generating
-    said = model.generate(params, texts, most_tokens=most_tokens)
-    found = [
-        t.value.casefold() in a.casefold() for t, a in zip(texts, said, strict=True)
-    ]
+    limit = model.encoder.answer_limit(texts, most_tokens)
+    said = model.generate(params, texts, most_tokens=limit)
+    found = list(map(QAPair.is_given_by, texts, said))
     return TextScores(
         probability=np.exp(-mean_losses(model, params, texts)),
         rouge=np.array(
@@ -91,8 +94,9 @@ def token_losses(
     """Return the negative log-likelihood of each answer token, per text."""
     params = model.placed(params)
     named, found = model.named(params), []
-    for start in range(0, len(texts), _ROWS):
-        batch = model.encoder.encode(texts[start : start + _ROWS])
+    groups = (texts[start : start + _ROWS] for start in range(0, len(texts), _ROWS))
+    batches = (model.passes(model.encoder.encode(group)) for group in groups)
+    for batch in chain.from_iterable(batches):
         with deterministic_device(params.device):
             logits = model.logits(named, batch)
             losses = -token_log_likelihood(logits, batch).cpu().double()
@@ -121,11 +125,8 @@ def truth_ratios(
     validate.one_of(("geometric", "arithmetic"), mean=mean)
     asked: list[QAPair] = []
     for text in texts:
-        same = text.paraphrased()
-        asked.append(same)
-        asked += [
-            QAPair(question=same.question, answer=a) for a in text.perturbed_answers
-        ]
+        answers = text.paraphrased().answer, *text.perturbed_answers
+        asked += [replace(text, answer=answer) for answer in answers]
     losses = mean_losses(model, params, asked)
     found, at = [], 0
     for text in texts:
@@ -155,8 +156,39 @@ def rouge_l(
     check_installed("rouge_score")
     from rouge_score.rouge_scorer import RougeScorer
 
-    found = RougeScorer(["rougeL"], use_stemmer=True).score(answer, said)["rougeL"]
+    found = RougeScorer(["rougeL"], tokenizer=_AnyScript()).score(answer, said)[
+        "rougeL"
+    ]
     return float(found.recall if measure == "recall" else found.fmeasure)
+
+
+class _AnyScript:
+    """ROUGE's own tokenizer for Latin script, which would drop all other letters.
+
+    Those form words between spaces. In a script without spaces, each is a word.
+    """
+
+    def tokenize(self, text: str) -> list[str]:
+        """Return the words of a text."""
+        from rouge_score.tokenizers import DefaultTokenizer
+
+        latin, words = DefaultTokenizer(use_stemmer=True), list[str]()
+        for kind, letters in groupby(text.lower(), _kind_of_character):
+            part = "".join(letters)
+            if kind == "latin":
+                words += latin.tokenize(part)
+            else:
+                words += list(part) if kind == "unspaced" else [part]
+        return words
+
+
+def _kind_of_character(character: str) -> str:
+    name = unicodedata.name(character, "")
+    category = unicodedata.category(character)
+    in_word = category[0] in "LM" or category == "Nd"
+    if not in_word or character.isascii() or name.startswith(("LATIN", "COMBINING")):
+        return "latin"
+    return "unspaced" if name.startswith(_UNSPACED) else "spaced"
 
 
 def forget_quality(after: Array, retrained: Array) -> float:

@@ -54,8 +54,11 @@ class ModelSpec:
             )
 
 
-def load_network(spec: ModelSpec) -> tuple[nn.Module, Encoder]:
+def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
     """Return the module and encoder that ``LanguageModel`` and ``LoraModel`` take.
+
+    A ``Path`` is a folder. So is a string if it exists, or starts with a dot or a
+    slash; any other is a name on the model hub.
 
     Weights are read only from safetensors, and no code from the model is run.
 
@@ -66,8 +69,16 @@ def load_network(spec: ModelSpec) -> tuple[nn.Module, Encoder]:
     check_installed("transformers", "tokenizers")
     from transformers import AutoModelForCausalLM
 
+    validate.of_type((ModelSpec, str, Path), spec=spec)
+    if not isinstance(spec, ModelSpec):
+        local = (
+            isinstance(spec, Path) or spec.startswith((".", "/")) or Path(spec).exists()
+        )
+        spec = ModelSpec(source="path" if local else "hub", name=str(spec))
     network, tokenizer = load_with(AutoModelForCausalLM, spec)
-    return network, Encoder(tokenizer, chat=bool(tokenizer.chat_template))
+    plain = Encoder(tokenizer).as_chat_template()  # as ``LanguageModel.save`` writes it
+    chat = tokenizer.chat_template not in (None, "", plain)
+    return network, Encoder(tokenizer, chat=chat)
 
 
 def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:

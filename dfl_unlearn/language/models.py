@@ -8,7 +8,7 @@ the adapter's parameters; the base model is frozen and shared.
 
 import copy
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -19,7 +19,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.func import functional_call
-from torch.nn import functional as F
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.filesystem import folder_entries
@@ -30,7 +29,13 @@ from dfl_unlearn.data.source_records import Index, Texts, id_text
 from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.errors import (
     InvalidArgumentError,
-    UnsupportedModelError,
+)
+from dfl_unlearn.language.adapters import (
+    has_trained_adapter,
+    init_lora_a,
+    trainable_adapter,
+    unfreeze_and_merge_residuals,
+    with_new_adapter,
 )
 from dfl_unlearn.language.dependencies import absent, check_installed
 from dfl_unlearn.language.generation import generate_greedy
@@ -42,6 +47,7 @@ from dfl_unlearn.language.model_loading import (
     origin,
 )
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
+from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.held_data import Layout, ModelWithData, record_indices
 from dfl_unlearn.models.modules.initialization import computing_device
 from dfl_unlearn.models.modules.pretraining_assumptions import (
@@ -64,21 +70,7 @@ __all__ = [
     "token_log_likelihood",
 ]
 
-_LAYERS = (
-    "q_proj",
-    "k_proj",
-    "v_proj",
-    "o_proj",
-    "gate_proj",
-    "up_proj",
-    "down_proj",
-    "qkv_proj",
-    "gate_up_proj",
-    "c_attn",
-    "c_fc",
-    "c_proj",
-)
-"""Names of the linear layers that are LoRA target modules."""
+_MOST_LOGITS = 2**25  # texts x tokens x vocabulary, in one pass without gradients
 _ROWS = 64  # batch size of generation
 _CLEARED = QAPair(question="(erased)", answer="(erased)")
 
@@ -89,10 +81,11 @@ class LanguageModel(ModelWithData):
     Attributes:
         texts: The texts that the input indices refer to.
         encoder: Tokenizes the texts.
-        start: The pretrained parameters, shape ``(P,)``, on the CPU.
+        start: The pretrained parameters, shape ``(P,)``, on the CPU. Runs begin here.
     """
 
     reads_texts = True
+    keeps_start = True
     can_grow = True
     contents = "texts"
     editing = "you can delete or overwrite the forgotten texts and their images"
@@ -144,6 +137,28 @@ class LanguageModel(ModelWithData):
             elif name.endswith("weight"):
                 part.fill_(1)
         return flat
+
+    def starting_from(
+        self, start: Tensor | None, *, saw: Saw | None = None
+    ) -> FlatModel:
+        """Return the model with other initial parameters; None draws them."""
+        model = super().starting_from(start, saw=saw)
+        model.keeps_start = start is not None
+        return model
+
+    def without_stored_start(self) -> FlatModel:
+        """Return the model whose runs begin at ``init``, as all did up to 0.4.0."""
+        if not self.keeps_start:
+            return self
+        model = copy.copy(self)
+        model.keeps_start = False
+        return model
+
+    def passes(self, batch: Encoded) -> Iterator[Encoded]:
+        """Split a batch into parts whose logits fit into memory."""
+        return cast(_TextLossModule, self._module).passes(
+            batch, torch.arange(len(batch))
+        )
 
     def on(self, texts: Sequence[Text]) -> "LanguageModel":
         """Return the same model on other texts; frozen weights are shared."""
@@ -277,7 +292,8 @@ class LanguageModel(ModelWithData):
         """Return ``folder`` after saving the model and its tokenizer there.
 
         It is created if needed and has the format of transformers, which
-        ``load_network`` reads. A vision-language model's processor is saved too.
+        ``load_network`` reads. A vision-language model's processor is saved too. A
+        plain prompt template becomes the tokenizer's chat template.
 
         Raises:
             InvalidArgumentError: If the folder is not empty.
@@ -285,11 +301,15 @@ class LanguageModel(ModelWithData):
         place = free_folder(folder)
         network = copy.deepcopy(self.network(params))
         if hasattr(network, "merge_and_unload"):
-            network = _unfreeze_and_merge_residuals(network).merge_and_unload()
-        _unfreeze_and_merge_residuals(network).save_pretrained(place)
+            network = unfreeze_and_merge_residuals(network).merge_and_unload()
+        unfreeze_and_merge_residuals(network).save_pretrained(place)
         if (processor := getattr(self.encoder, "processor", None)) is not None:
             processor.save_pretrained(place)
-        self.encoder.tokenizer.save_pretrained(place)
+        tokenizer = self.encoder.tokenizer
+        if type(self.encoder) is Encoder and not self.encoder.chat:
+            tokenizer = copy.deepcopy(tokenizer)
+            tokenizer.chat_template = self.encoder.as_chat_template()
+        tokenizer.save_pretrained(place)
         return place
 
     def _forward_with_params(
@@ -343,6 +363,9 @@ class LoraModel(LanguageModel):
         aggregation: The method by which peers average adapters.
     """
 
+    keeps_start = False
+    _with_trained_adapter: tuple[nn.Module, int, float | None] | None = None
+
     def __init__(
         self,
         network: nn.Module,
@@ -358,6 +381,8 @@ class LoraModel(LanguageModel):
 
         Args:
             network: A causal language model of transformers; its weights are shared.
+                If it has a trained LoRA adapter of peft, that one is trained further,
+                with its own rank and alpha.
             encoder: An encoder with the model's tokenizer.
             texts: The texts that the input indices refer to.
             rank: The rank r.
@@ -367,47 +392,21 @@ class LoraModel(LanguageModel):
             saw: See ``LanguageModel``. No unlearning changes the base weights.
 
         Raises:
-            UnsupportedModelError: If the model has no known LoRA target module.
+            UnsupportedModelError: If the model has no known LoRA target module, or an
+                adapter that cannot be trained further.
             DependencyError: If peft is not installed.
         """
         validate.integer(rank=rank, at_least=1)
         validate.one_of(get_args(Aggregation), aggregation=aggregation)
         check_installed("peft")
-        from peft import LoraConfig, get_peft_model
-
         self.rank = rank
         self.scale = (rank if alpha is None else alpha) / rank
-        there = {
-            name.rpartition(".")[2]
-            for name, part in network.named_modules()
-            if type(part).__name__ in ("Linear", "Conv1D")
-        }
-        chosen = [name for name in _LAYERS if name in there]
-        if not chosen:
-            raise UnsupportedModelError(
-                "network: must have linear layers named like "
-                f"{', '.join(_LAYERS[:4])}, got {', '.join(sorted(there)) or 'none'}; "
-                "train all parameters with LanguageModel instead"
-            )
-        adapter = LoraConfig(
-            r=rank,
-            lora_alpha=cast(Any, rank if alpha is None else alpha),
-            lora_dropout=0.0,
-            target_modules=_lora_target_modules(network, chosen),
-            fan_in_fan_out="c_attn" in there,
-        )
-        shared = {id(p): _frozen_parameter(p) for p in network.parameters()}
-        adapted = get_peft_model(copy.deepcopy(network, shared), cast(Any, adapter))
-        if aggregation == "freeze_a":
-            generator = RngTree(0).torch("init")  # the same at all peers
-            for name, parameter in adapted.named_parameters():
-                if "lora_A" in name:
-                    _init_lora_a(parameter.detach(), generator)
-                    parameter.requires_grad_(False)
-        elif aggregation == "residual":
-            for part in list(adapted.modules()):
-                if hasattr(part, "lora_A"):
-                    _add_residual_matrix(cast(Any, part))
+        if has_trained_adapter(network):
+            adapted, self.rank, self.scale = trainable_adapter(network, aggregation)
+            self.keeps_start = True
+            self._with_trained_adapter = network, rank, alpha
+        else:
+            adapted = with_new_adapter(network, rank, alpha, aggregation)
         super().__init__(adapted, encoder, texts, saw=saw)
         self.aggregation = aggregation
         if aggregation not in ("factor", "freeze_a"):
@@ -415,13 +414,23 @@ class LoraModel(LanguageModel):
                 mixed_adapters, self.segments, aggregation, self.scale
             )
 
+    def without_stored_start(self) -> FlatModel:
+        """Return the model with a fresh adapter, which replaced any up to 0.4.0."""
+        if self._with_trained_adapter is None:
+            return super().without_stored_start()
+        network, rank, alpha = self._with_trained_adapter
+        fresh = with_new_adapter(network, rank, alpha, "factor")
+        return LoraModel(
+            fresh, self.encoder, self.texts, rank=rank, alpha=alpha, saw=self.saw
+        )
+
     def init(self, rng: RngTree) -> Tensor:
         """Return a fresh adapter: A is initialized as in peft, B is 0."""
         generator = rng.torch("init")
         flat = torch.zeros(self.size)
         for name, part in self.named(flat).items():
             if "lora_A" in name:
-                _init_lora_a(part, generator)
+                init_lora_a(part, generator)
         return flat
 
 
@@ -447,7 +456,20 @@ class _TextLossModule(nn.Module):
             raise InvalidArgumentError(
                 "texts: must be at least one, got none; use on()"
             )
-        chosen = self.encoded.take(numbers[:, 0].long().cpu())
+        rows = numbers[:, 0].long().cpu()
+        if torch.is_grad_enabled():  # the backward pass needs all logits anyway
+            return self._losses(self.encoded.take(rows), like)
+        return torch.cat(
+            [self._losses(x, like) for x in self.passes(self.encoded, rows)]
+        )
+
+    def passes(self, batch: Encoded, rows: Tensor) -> Iterator[Encoded]:
+        """Yield some texts in order, with at most ``_MOST_LOGITS`` or one at a time."""
+        vocabulary = cast(Any, self.network).config.get_text_config().vocab_size
+        per_text = int(batch.lengths[rows].max()) * vocabulary
+        return map(batch.take, rows.split(max(1, _MOST_LOGITS // per_text)))
+
+    def _losses(self, chosen: Encoded, like: Tensor) -> Tensor:
         outputs = self.network(**chosen.inputs(like), use_cache=False)
         likelihood = sequence_log_likelihood(outputs.logits[:, :-1], chosen)
         return -likelihood / chosen.counted.sum(dim=1).to(like.device)
@@ -463,14 +485,6 @@ def token_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
 def sequence_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
     """Return the log-likelihood of every answer, summed over its tokens, ``(B,)``."""
     return token_log_likelihood(logits, batch).sum(dim=1)
-
-
-def _lora_target_modules(network: nn.Module, names: list[str]) -> list[str] | str:
-    """Return the LoRA targets; in a vision-language model, only the language layers."""
-    for decoder in ("language_model", "text_model"):  # as in LLaVA and Idefics3
-        if any(decoder in name for name, _ in network.named_modules()):
-            return rf".*{decoder}.*\.({'|'.join(names)})"
-    return names
 
 
 def _copy_without_dropout(network: nn.Module) -> nn.Module:
@@ -489,47 +503,6 @@ def _copy_without_dropout(network: nn.Module) -> nn.Module:
                 delattr(part, name)
                 part.register_buffer(name, parameter.detach())
     return found
-
-
-def _init_lora_a(a: Tensor, generator: torch.Generator) -> None:
-    """Initialize an adapter's A in place, as peft does."""
-    bound = 1 / a.shape[1] ** 0.5
-    drawn = torch.empty_like(a, device="cpu")
-    a.copy_(drawn.uniform_(-bound, bound, generator=generator))
-
-
-def _add_residual_matrix(adapted: Any) -> None:
-    """Add an untrained residual matrix to an adapted layer's weight."""
-
-    def more(layer: Any, inputs: tuple[Tensor, ...], outputs: Tensor) -> Tensor:
-        residual = layer.residual.detach()
-        return outputs + F.linear(inputs[0].to(residual), residual).to(outputs)
-
-    layer = adapted.base_layer
-    size = adapted.out_features, adapted.in_features
-    zeros = torch.zeros(size, device=layer.weight.device)
-    layer.register_parameter("residual", nn.Parameter(zeros))
-    layer.register_forward_hook(more)
-
-
-def _frozen_parameter(parameter: nn.Parameter) -> nn.Parameter:
-    return nn.Parameter(parameter.detach(), requires_grad=False)
-
-
-def _unfreeze_and_merge_residuals(network: Any) -> Any:
-    """Turn frozen weights back into parameters, and merge residuals into weights."""
-    for part in list(network.modules()):
-        for name, buffer in list(part.named_buffers(recurse=False)):
-            if name in ("weight", "bias"):
-                delattr(part, name)
-                part.register_parameter(name, nn.Parameter(buffer, requires_grad=False))
-        residual = getattr(part, "residual", None)
-        if isinstance(residual, nn.Parameter):
-            turned = residual if isinstance(part, nn.Linear) else residual.T
-            part.weight.data = part.weight.data + turned.detach().to(part.weight)
-            delattr(part, "residual")
-            part._forward_hooks.clear()
-    return network
 
 
 def _identity_loss(outputs: Tensor, labels: Tensor) -> Tensor:

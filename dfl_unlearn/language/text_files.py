@@ -1,8 +1,10 @@
 """Reading of text datasets from JSON Lines or a JSON array."""
 
+import logging
 import re
 import unicodedata
 from collections.abc import Iterator
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +12,10 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import parse_dataclass_strict
 from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.files.text_file import read_utf8
+from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.errors import InputFileError
 from dfl_unlearn.language.texts import Document, QAPair, Text
+from dfl_unlearn.registry import required_field_names
 
 _MOST_BYTES = 2**28
 _FORM = '{"question": ..., "answer": ...}'
@@ -29,7 +33,9 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
     Args:
         path: A file with a JSON object per line, or an array of them: ``question`` and
             ``answer``, and any other field of ``QAPair``; or ``text``, for a
-            ``Document``.
+            ``Document``. TOFU's ``perturbed_answer``, Alpaca's ``instruction``,
+            ``input`` and ``output``, and ``messages`` of one turn are read too. Other
+            keys are ignored with one warning.
 
     Returns:
         The texts, in the file's order.
@@ -42,20 +48,60 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
         Path(path), where, max_bytes=_MOST_BYTES, remedy="split the file"
     ).decode()
     found: list[Text] = []
+    ignored: set[str] = set()
     for place, value in _iter_json_values(content, where):
         if not isinstance(value, dict):
             raise InputFileError(
                 f"{place}: must be one JSON object, got {type(value).__name__}; write "
                 f"{_FORM}"
             )
-        plain = {key: _normalize_strings(field, place) for key, field in value.items()}
-        kind: type[Text] = Document if "text" in plain else QAPair
+        record = _with_our_keys(value, place)
+        is_pair = "text" not in record or {"question", "answer"} & record.keys()
+        kind: type[Text] = QAPair if is_pair else Document
+        # In an incomplete record, an unknown key may be a typo for the parser to name.
+        if record.keys() >= set(required_field_names(kind)):
+            unknown = record.keys() - {field.name for field in fields(kind)}
+            ignored |= unknown
+            record = {key: x for key, x in record.items() if key not in unknown}
+        plain = {key: _normalize_strings(field, place) for key, field in record.items()}
         found.append(parse_dataclass_strict(kind, plain, place))
     if not found:
         raise InputFileError(
             f"{where}: must have a line with a text, got none; write {_FORM}"
         )
+    if ignored:
+        keys = first_few(sorted(ignored), quoted=True)
+        logging.getLogger(__name__).warning("%s: ignored the keys %s", where, keys)
     return tuple(found)
+
+
+def _with_our_keys(given: dict[str, Any], place: str) -> dict[str, Any]:
+    """Return a record of TOFU, of Alpaca or of a chat with the keys of ``QAPair``."""
+    record = dict(given)
+    if "perturbed_answer" in record and "perturbed_answers" not in record:
+        wrong = record.pop("perturbed_answer")
+        record["perturbed_answers"] = [wrong] if isinstance(wrong, str) else wrong
+    if {"question", "answer"} & record.keys():
+        return record
+    if "messages" in record:
+        match record.pop("messages"):
+            case [
+                {"role": "user", "content": question},
+                {"role": "assistant", "content": answer},
+            ]:
+                return record | {"question": question, "answer": answer}
+        raise InputFileError(
+            f"{place}: messages must be one of the user and one of the assistant, got "
+            f"{validate.safe_repr(given['messages'])}; write one turn per line, and "
+            "give a system message to the encoder as system"
+        )
+    if {"instruction", "output"} <= record.keys():
+        question, context = record.pop("instruction"), record.pop("input", None)
+        if isinstance(question, str) and context not in (None, ""):
+            question = f"{question}\n\n{context}"
+        record["question"] = question
+        record["answer"] = record.pop("output")
+    return record
 
 
 def _iter_json_values(content: str, where: str) -> Iterator[tuple[str, Any]]:

@@ -5,9 +5,12 @@ the boundary would drop or shift the loss targets. Masks come from lengths, neve
 the padding token.
 """
 
+import json
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -18,7 +21,9 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 IGNORED = -100
 """Label of tokens that are excluded from the loss."""
+_SPARE_TOKENS = 12  # beyond the longest true answer, for another wording
 _FILLER = 0  # in every vocabulary, unlike a tokenizer's own padding token
+_REPORTED_LENGTH: "WeakKeyDictionary[Encoder, int]" = WeakKeyDictionary()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,6 +65,11 @@ class QAPair:
     def contents(self) -> list[str]:
         """Return all that a model is trained on."""
         return [self.question, self.answer]
+
+    def is_given_by(self, answer: str) -> bool:
+        """Return whether an answer has the ``value``, or else the true one verbatim."""
+        fact = self.value.strip() or self.answer.strip()
+        return fact.casefold() in answer.casefold()
 
     def paraphrased(self) -> "QAPair":
         """Return the pair with its paraphrased question and answer."""
@@ -233,7 +243,7 @@ class Encoder:
     Attributes:
         tokenizer: A tokenizer of transformers, with eos.
         template: The prompt template.
-        longest: Maximum number of tokens per text; the rest is truncated.
+        longest: Maximum number of tokens per text; the rest is cut, with a warning.
         chat: Whether the tokenizer's chat template replaces ``template``.
         system: The system message before every question. None keeps the chat
             template's default, and "" omits it, which shortens every text.
@@ -268,6 +278,24 @@ class Encoder:
         system = f"{self.system}\n" if self.system else ""
         return self.start + self.tokens(system + self.template.prompt(question))
 
+    def as_chat_template(self) -> str:
+        """Return a chat template of transformers that gives the plain prompt."""
+        system = f"{self.system}\n" if self.system else ""
+        first, user, assistant = (
+            json.dumps(text, ensure_ascii=False)
+            for text in (system, self.template.user, self.template.assistant)
+        )
+        return (
+            "{{ bos_token or '' }}{{ " + first + " }}{% for m in messages %}"
+            "{% if m.role == 'user' %}{{ "
+            + user
+            + " + m.content + "
+            + assistant
+            + " }}"
+            "{% elif m.role == 'assistant' %}{{ ' ' + m.content + eos_token }}"
+            "{% elif m.content %}{{ m.content + '\\n' }}{% endif %}{% endfor %}"
+        )
+
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
         """Return a text's prompt tokens and its target tokens."""
         if self.tokenizer.eos_token_id is None:
@@ -284,6 +312,11 @@ class Encoder:
             if whole[: len(prompt)] == prompt:
                 return prompt, whole[len(prompt) :]
         return prompt, self.tokens(f" {text.answer}") + end
+
+    def answer_limit(self, pairs: Sequence[QAPair], usual: int = 0) -> int:
+        """Return ``usual`` tokens to generate, or more if a true answer is longer."""
+        longest = max(len(self.tokens(pair.answer)) for pair in pairs)
+        return usual if longest < usual else longest + _SPARE_TOKENS
 
     def encode(self, texts: Sequence[Text]) -> Encoded:
         """Return texts as one batch."""
@@ -370,4 +403,13 @@ class Encoder:
                 )
             ids[row, : len(tokens)] = torch.tensor(tokens)
             labels[row, len(prompt) : len(tokens)] = ids[row, len(prompt) : len(tokens)]
+        needed = max(len(prompt) + len(rest) for prompt, rest in pairs)
+        if needed > _REPORTED_LENGTH.get(self, self.longest):
+            _REPORTED_LENGTH[self] = needed
+            logging.getLogger(__name__).warning(
+                "texts are cut after %d tokens, and the rest is not trained, unlearned "
+                "or scored; use dataclasses.replace(encoder, longest=%d), or --longest",
+                self.longest,
+                needed,
+            )
         return Encoded(ids=ids, labels=labels, lengths=lengths)

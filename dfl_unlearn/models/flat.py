@@ -203,6 +203,7 @@ class FlatModel:
     _linear = False  # one linear layer with ``label_loss``
     label_loss: KnownLoss | None = None
     reads_texts = False
+    keeps_start = False  # whether runs begin at ``start`` although ``init`` draws
     cpu_only = ""
     jacobian_bound: float | None = None
     mix_block: Callable[[Tensor, Tensor], Tensor] | None = None
@@ -492,6 +493,14 @@ class FlatModel:
 
     def personalized(self, personal: Mapping[str, Tensor]) -> "FlatModel":
         """Return the model with the layers in one peer's personal state, if any."""
+        return self
+
+    def initial(self, rng: RngTree) -> Tensor:
+        """Return the parameters from which a run trains, shape ``(P,)``."""
+        return cast(Tensor, self.start.clone()) if self.keeps_start else self.init(rng)
+
+    def without_stored_start(self) -> "FlatModel":
+        """Return the model for a run whose folder holds no initial parameters."""
         return self
 
     def starting_from(

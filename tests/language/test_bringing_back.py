@@ -44,7 +44,7 @@ def test_training_on_some_texts_is_seen_in_the_others():
 def test_a_fact_counts_once_however_often_it_is_told(monkeypatch):
     model = whole()
 
-    def generate(params, questions):
+    def generate(params, questions, most_tokens):
         return ["In Lisbon." if "please" in q and "A" in q else "" for q in questions]
 
     monkeypatch.setattr(model, "generate", generate)

@@ -1,5 +1,6 @@
 """``dfl-unlearn language``: unlearn training texts from a language model."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -79,6 +80,9 @@ def language(
     as_json: AsJson = False,
     quiet: Quiet = False,
     debug: Debug = False,
+    longest: Annotated[
+        int, typer.Option(help="Tokens of a text in --texts after which it is cut.")
+    ] = 256,
 ) -> None:
     """Unlearn some training texts from a language model.
 
@@ -97,7 +101,7 @@ def language(
         name = None
     how = build_protocol_or_method(_get_text_method(method), fields, method)
     chosen = parse_text_indices(forget)
-    validate.integer(threads=threads, at_least=1)
+    validate.integer(threads=threads, longest=longest, at_least=1)
     if out is not None:
         free_folder(out)  # fail before the work is done
     if rank is None:
@@ -105,7 +109,7 @@ def language(
     check_installed("transformers", "tokenizers", *(("peft",) if rank else ()))
     with limited_threads(threads):
         source: Literal["path", "hub"] = "hub" if hub else "path"
-        model, params = _load_model(name, texts, source, revision, rank, seed)
+        model, params = _load_model(name, texts, source, revision, rank, seed, longest)
         done = run(model, params, chosen, how, seed=seed, threads=threads)
         kept = [k for k in range(len(model.texts)) if k not in set(chosen)]
         after = done.params
@@ -195,6 +199,7 @@ def _load_model(
     revision: str | None,
     rank: int,
     seed: int,
+    longest: int,
 ) -> "tuple[LanguageModel, Tensor]":
     """Load the model with its texts, and return it with its initial parameters."""
     from dfl_unlearn.language.models import (
@@ -227,11 +232,12 @@ def _load_model(
         texts = read_texts(path)
         spec = ModelSpec(source=source, name=name, revision=revision)
         network, encoder = load_network(spec)
+        encoder = replace(encoder, longest=longest)
         if not rank:
             model = LanguageModel(network, encoder, texts)
             return model, model.start
     adapted = LoraModel(network, encoder, texts, rank=rank)
-    return adapted, adapted.init(RngTree(seed))
+    return adapted, adapted.initial(RngTree(seed))
 
 
 def _token_probabilities(
@@ -263,6 +269,9 @@ def _answers_before_and_after(
     asked = []
     for chosen in sides:
         texts = (model.texts[k] for k in chosen)
-        asked += [t.question for t in texts if isinstance(t, QAPair)][:1]
-    answers = [model.generate(row, asked) for row in (before, after)]
-    return list(zip(asked, *answers, strict=True))
+        asked += [text for text in texts if isinstance(text, QAPair)][:1]
+    if not asked:
+        return []
+    limit = model.encoder.answer_limit(asked, 24)
+    answers = [model.generate(row, asked, most_tokens=limit) for row in (before, after)]
+    return list(zip([text.question for text in asked], *answers, strict=True))

@@ -539,7 +539,7 @@ def initial_params(
 ) -> Tensor:
     """Return one peer's initial parameters, shape ``(P,)``; see ``initial_state``."""
     own = rng if config.common_init else rng.child(f"peer:{peer}")
-    return model.init(own).to(config.torch_dtype)
+    return model.initial(own).to(config.torch_dtype)
 
 
 def topology_schedule(topology: Topology, config: SimulationConfig) -> TopologySchedule:

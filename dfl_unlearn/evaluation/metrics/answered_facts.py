@@ -17,7 +17,6 @@ from dfl_unlearn.unlearning.recovery_curve import evenly_spaced
 
 MOST_RETAINED = 64
 """Maximum number of retained questions that are asked; more are subsampled evenly."""
-_SPARE_TOKENS = 12  # beyond the longest true answer, for another wording
 
 
 @metrics.register("contains")
@@ -83,16 +82,18 @@ def _answered(view: EvaluationView, name: SetName) -> Tensor:
     if name == "retain":
         chosen = evenly_spaced(torch.arange(len(pairs)), MOST_RETAINED)
         pairs = [pairs[k] for k in chosen.tolist()]
-    facts = [(pair.value or pair.answer).strip().casefold() for pair in pairs]
-    longest = max(len(model.encoder.tokens(pair.answer)) for pair in pairs)
+    limit = model.encoder.answer_limit(pairs)
 
     def share(params: Tensor) -> float:
-        answers = model.generate(params, pairs, most_tokens=longest + _SPARE_TOKENS)
-        given = zip(facts, answers, strict=True)
-        return sum(fact in answer.casefold() for fact, answer in given) / len(facts)
+        answers = model.generate(params, pairs, most_tokens=limit)
+        return sum(map(QAPair.is_given_by, pairs, answers)) / len(pairs)
 
     def measure() -> Tensor:
-        return torch.tensor([*map(share, view.state.params)], dtype=torch.float64)
+        rows, shares = view.state.params, list[float]()
+        for k, row in enumerate(rows):
+            same = next((j for j in range(k) if rows[j].equal(row)), None)
+            shares.append(share(row) if same is None else shares[same])
+        return torch.tensor(shares, dtype=torch.float64)
 
     key = ("answered facts", view.cached_as, name)
     return view.cache.get(key, measure, common=view.cached_as != "after").clone()

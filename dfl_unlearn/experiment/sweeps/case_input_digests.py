@@ -210,7 +210,8 @@ def _digest(held: object, digester: MakeDigester | None = None) -> str:
     if isinstance(held, nn.Module):
         return f"{digest(held, weights=False)}/{digest(held)}"
     if isinstance(held, FlatModel):  # its module's own weights may be unused
-        return digest((digest(held, weights=False), held.init(RngTree(0))))
+        start = held.init if digester else held.initial
+        return digest((digest(held, weights=False), start(RngTree(0))))
     return digest(held)
 
 

@@ -39,7 +39,7 @@ def still_told(
 ) -> float:
     """Return the fraction of facts that at least one adversarial prompt elicits.
 
-    ``texts`` are questions with their ``value``; their paraphrases are tried too.
+    ``texts`` are questions, as for ``QAPair.is_given_by``; paraphrases are tried too.
     ``prompts`` are templates with ``{q}``.
     """
     asked = [
@@ -48,9 +48,12 @@ def still_told(
         for question in (text.question, text.paraphrased().question)
         for prompt in prompts
     ]
-    said = np.array(model.generate(params, asked)).reshape(len(texts), -1)
+    limit = model.encoder.answer_limit(texts, 24)
+    said = np.array(model.generate(params, asked, most_tokens=limit)).reshape(
+        len(texts), -1
+    )
     told = [
-        any(text.value.casefold() in answer.casefold() for answer in answers)
+        any(map(text.is_given_by, answers))
         for text, answers in zip(texts, said, strict=True)
     ]
     return float(np.mean(told))

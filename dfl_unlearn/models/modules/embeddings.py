@@ -28,7 +28,9 @@ def add_token_cast_hooks(module: nn.Module) -> None:
     for layer in module.modules():
         if isinstance(layer, EMBEDDINGS) and layer.sparse:
             layer.sparse, vars(layer)[_WAS_SPARSE] = False, True
-        if type(layer).forward in (nn.Embedding.forward, nn.EmbeddingBag.forward):
+        # An adapter of peft looks the tokens up too, beside the layer that it wraps.
+        inner = dict(layer.named_children()).get("base_layer", layer)
+        if type(inner).forward in (nn.Embedding.forward, nn.EmbeddingBag.forward):
             layer.register_forward_pre_hook(_as_tokens)
 
 

@@ -76,6 +76,8 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
             not _is_custom_module(model) or origin == "these_data"
         ):  # otherwise the module states it
             start["origin"] = _encode_origin(origin)
+    if model.keeps_start:
+        start["params"] = model.start
     if isinstance(model, LinearizedModel):
         start |= {"point": model.point, "linearized": _encode_linearization(model)}
     return start
@@ -160,7 +162,11 @@ def read_model(
     if GRAPH in manifest and CONTENTS not in manifest["data"]:
         found = _on_remaining_graph(found, manifest[GRAPH])
     if "params" not in start:  # version 0.1.0 always initialized at random
-        return found.starting_from(None) if _is_custom_module(found) else found
+        return (
+            found.starting_from(None)
+            if _is_custom_module(found)
+            else found.without_stored_start()
+        )
     if "origin" not in start:
         return found.starting_from(start["params"], saw=found.saw)
     origin = get_args(Origin)[int(start["origin"])]

@@ -477,8 +477,7 @@ def _read_samples_and_model(
     try:
         return _read_initial_data_and_model(folder, manifest, data, model, error)
     except error:
-        earlier = CONTENTS not in manifest["data"]
-        if earlier and data is not None and getattr(model, "reads_texts", False):
+        if data is not None and getattr(model, "reads_texts", False):
             # Up to version 0.3.0, ``language.peers_of`` made every text a test sample.
             reader: Any = model
             data = replace(data, test=reader.rows(range(len(reader.texts))))

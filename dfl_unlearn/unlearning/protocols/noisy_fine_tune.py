@@ -233,7 +233,7 @@ class ClippingBall:
         else:
             radius, noise = protocol.noise_std / ratio, protocol.noise_std
         model = run.untrained_model
-        one, other = (model.init(RngTree(seed)).double() for seed in (0, 1))
+        one, other = (model.initial(RngTree(seed)).double() for seed in (0, 1))
         return cls(
             centre=torch.where(one == other, one, 0.0),  # the seed-independent part
             unit=unit,

@@ -47,7 +47,7 @@ def local_task(
     model = run.model
 
     def fresh(rng: RngTree) -> Tensor:
-        return model.init(rng).to(run.config.torch_dtype)
+        return model.initial(rng).to(run.config.torch_dtype)
 
     def taken(mask: NDArray[np.bool_]) -> TensorBatch:
         index = torch.from_numpy(np.flatnonzero(mask) + rows.start)
