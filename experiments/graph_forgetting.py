@@ -27,6 +27,7 @@ from settings import choose, folder_of
 from dfl_unlearn import ForgetRequest, LocalSteps, SimulationConfig, simulate, unlearn
 from dfl_unlearn.graph import Gcn, load_graph, partition_graph, peers_of
 from dfl_unlearn.graph.at_peer import peer_gnn
+from dfl_unlearn.rng import RngTree
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +75,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 def mislabelled_run(settings: Settings, name: str, seed: int, errors: str):
     """Return a run on a graph with wrong labels, and the nodes that have them."""
-    rng = np.random.default_rng(seed)
+    rng = RngTree(seed).numpy("forget")
     graph = load_graph(name)
     graph = replace(graph, x=graph.x.sign())  # PubMed's word weights become indicators
     eligible = graph.train & (graph.y != 0) if errors == "marked" else graph.train
