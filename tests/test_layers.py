@@ -80,6 +80,7 @@ BACK_REFERENCES = {
     # For annotations only:
     ("engine.trainers.interface", "engine.config"),
     ("data.peer_data", "data.forget"),
+    ("data.graph_requests", "data.forget"),
     ("evaluation.metrics", "evaluation.evaluate_outcome"),
     ("models.modules.dry_run", "models.flat"),
 }

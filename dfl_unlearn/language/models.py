@@ -198,7 +198,7 @@ class LanguageModel(ModelWithData):
         contents = [text.contents() for text in self.texts]
         return sha256(json.dumps(contents).encode()).hexdigest()
 
-    def retained(self, data: PeerData) -> "LanguageModel":
+    def without_forgotten(self, data: PeerData) -> "LanguageModel":
         """Return the model without the forgotten texts that no other peer holds."""
         samples = record_indices(data.store)
         tests = record_indices(data.test)[data.forgotten_tests]

@@ -60,7 +60,7 @@ class ModelWithData(FlatModel, ABC):
         """Return the SHA-256 of all that training and testing read from the records."""
 
     @abstractmethod
-    def retained(self, data: PeerData) -> "ModelWithData":
+    def without_forgotten(self, data: PeerData) -> "ModelWithData":
         """Return the model with the contents of the forgotten samples cleared."""
 
     @abstractmethod
@@ -96,8 +96,8 @@ def record_indices(samples: TensorBatch) -> Index:
 
 
 def retained_model(model: FlatModel, data: PeerData) -> ModelWithData | None:
-    """Return ``model.retained(data)``; None for a model that holds no data."""
-    return model.retained(data) if isinstance(model, ModelWithData) else None
+    """Return ``model.without_forgotten(data)``; None for a model that holds no data."""
+    return model.without_forgotten(data) if isinstance(model, ModelWithData) else None
 
 
 def with_cleared_tests_forgotten(data: PeerData, model: FlatModel) -> PeerData:

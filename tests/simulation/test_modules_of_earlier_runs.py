@@ -3,6 +3,7 @@
 import json
 import logging
 from dataclasses import replace
+from functools import partial
 
 import pandas as pd
 import pytest
@@ -20,6 +21,7 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.experiment.sweeps.case_input_digests import _released_digests
+from dfl_unlearn.experiment.sweeps.released_digests import ReleasedDigester
 from dfl_unlearn.experiment.sweeps.user_code_digest import source_digest
 from dfl_unlearn.models.modules.earlier_rules import VERSION_0_3, with_earlier_rules
 
@@ -140,7 +142,9 @@ def test_data_keep_the_digest_that_stored_benchmarks_have():
 
 
 @pytest.mark.long
-def test_a_benchmark_keeps_the_cases_that_it_began_with_sorted_lists(tmp_path):
+def test_a_benchmark_keeps_the_cases_that_it_began_with_sorted_lists(
+    tmp_path, monkeypatch
+):
     def listed(first=9, **options):
         lists = [[first, 2, 70, 5], [100, 40, 41], [8, 7, 120, 60, 3]]
         return PeerData.load(
@@ -160,7 +164,10 @@ def test_a_benchmark_keeps_the_cases_that_it_began_with_sorted_lists(tmp_path):
         )
         return len(list(tmp_path.glob("outdated/*")))
 
-    assert not outdated(replace(listed(legacy=True), recipe=listed().recipe))
+    with monkeypatch.context() as version_0_2_0:
+        earlier = partial(ReleasedDigester, version="0.2.0", frozen_notes=True)
+        version_0_2_0.setattr(f"{source_digest.__module__}.Digester", earlier)
+        assert not outdated(replace(listed(legacy=True), recipe=listed().recipe))
     assert not outdated(listed())
     assert not outdated(listed(legacy=True))
     assert outdated(listed(first=10))

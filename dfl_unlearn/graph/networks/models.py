@@ -309,7 +309,7 @@ class GraphModel(ModelOnGraph):
         """Return the SHA-256 of the features, edges, split and labels."""
         return graph_digest(self.graph)
 
-    def retained(self, data: PeerData) -> "GraphModel":
+    def without_forgotten(self, data: PeerData) -> "GraphModel":
         """Return the GNN without forgotten labels, and nodes of forgotten peers."""
         graph = retained_graph(self.graph, data)
         return self if graph is self.graph else self._on_remaining(graph, self.removed)

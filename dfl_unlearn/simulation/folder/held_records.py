@@ -116,7 +116,7 @@ def _as_given(
     if remaining is None or len(model.present) < count:
         return None
     data, checked = read(data, remaining)
-    retained = remaining.retained(data)
+    retained = remaining.without_forgotten(data)
     if model.can_grow:
         retained = retained.restored(np.arange(count), {})
     return (data, checked) if _matches(manifest, retained) else None
