@@ -93,10 +93,13 @@ def test_a_run_takes_over_the_workers_of_the_one_before(session):
 
 @pytest.mark.ray
 @pytest.mark.alone
-def test_no_finished_block_for_too_long_ends_the_run(session, tmp_path):
+def test_no_finished_block_for_too_long_ends_the_run(session, tmp_path, monkeypatch):
     stopped = []
 
     def stop():
+        # The limit is short only from now on, so the workers may start at any pace.
+        limit = property(lambda _: 2.0, lambda *_: None)
+        monkeypatch.setattr(ExecutionConfig, "stall_timeout_s", limit)
         stopped.extend(worker_processes())
         for process in stopped:
             process.suspend()
@@ -110,12 +113,12 @@ def test_no_finished_block_for_too_long_ends_the_run(session, tmp_path):
         ) as caught:
             on_ray(
                 callbacks=[After(4, stop)],
-                stall_timeout_s=2.0,
                 checkpoint_every=3,
                 folder=tmp_path / "a",
             )
         assert caught.value.exit_code == 7
     finally:
+        monkeypatch.undo()
         for process in stopped:
             if process.is_running():
                 process.resume()
