@@ -10,6 +10,7 @@ from ray_jobs import ROUGH, ROWS, After, clean, hooked, kill, on_ray, worker_pro
 
 from dfl_unlearn import resume
 from dfl_unlearn.engine.available_resources import count_oom_kills
+from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.ray import backend, worker_pool
 from dfl_unlearn.engine.ray.fault_hook import (
     FAULT,
