@@ -1,7 +1,8 @@
-"""Comparison of language-model unlearning methods on a miniature TOFU task.
+"""Comparison of language-model unlearning methods on TOFU and a miniature of it.
 
     python experiments/lm_tofu_tiny.py                  # four minutes
     python experiments/lm_tofu_tiny.py --preset quick   # seconds
+    python experiments/lm_tofu_tiny.py pretrained=true  # an hour
 
 A small Llama memorizes ten fictitious authors. Each method unlearns two of them, with
 the other eight as the retain set, and the model is evaluated on all authors and on
@@ -14,15 +15,19 @@ hypothesis that the truth ratios match the retrained model's. ``stranger`` measu
 membership inference of the forget set against non-members (0.5 is chance). ``told`` is
 the fraction of facts that rephrased prompts extract, and ``relearnt`` the probability
 of six forgotten answers after twelve steps on the other two.
+
+With ``pretrained=true``, four peers train SmolLM2 on TOFU's own authors instead, as
+``lm_tofu_network.py`` describes. That writes ``network.csv``.
 """
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
 
 import pandas as pd
 import torch
+from lm_tofu_network import NetworkSettings, network_table
 from settings import choose, folder_of, side_by_side
 
 from dfl_unlearn.engine.blas_threads import limited_threads
@@ -70,6 +75,8 @@ class Settings:
     )
     seeds: tuple[int, ...] = (0, 1, 2)
     jobs: int = 2
+    pretrained: bool = False
+    network: NetworkSettings = field(default_factory=NetworkSettings)
 
 
 FULL = Settings()
@@ -98,6 +105,11 @@ class Trained:
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
+    if settings.pretrained:
+        place = folder_of(__file__) / "network.csv"
+        network_table(settings.network).to_csv(place, float_format="%.4g")
+        print(f"table: {place}")
+        return
     began = time.perf_counter()
     list(side_by_side(learnt, settings, [0, GONE], settings.jobs))
     print(f"trained twice in {time.perf_counter() - began:.0f} s", flush=True)

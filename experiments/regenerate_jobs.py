@@ -173,6 +173,14 @@ JOBS = (
         small=overrides(width=64, steps=200),
         whole=("methods",),
     ),
+    job(
+        "lm_tofu_network",
+        "network.csv",
+        script="lm_tofu_tiny.py",
+        calls=(("pretrained=true",),),
+        whole=("pretrained",),
+        small=("network.model=tiny", "network.questions=2", "network.rounds=2"),
+    ),
     job("graph_forgetting", "table.csv"),
     job("mnist_forgetting", "table.csv"),
     job(

@@ -477,6 +477,10 @@ class EvaluationView:
                 "the samples of a batch; use parameter-distance, or the test score"
             )
         out = torch.empty(self.n, len(batch), dtype=torch.float64)
+        if model.reads_texts:  # its outputs are the losses
+            for rows, losses in self.predictions(batch):
+                out[:, rows] = losses
+            return out
         if type(model) is FlatModel and model.loss_name != "custom":
             for rows, found in self.predictions(batch):
                 labels = batch.labels[rows].repeat(self.n)

@@ -10,20 +10,18 @@ import unicodedata
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
-from itertools import chain, groupby
+from itertools import groupby, islice
 from typing import Any, Literal
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from scipy.stats import hmean, ks_2samp
 from torch import Tensor
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import auc
-from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.language.dependencies import check_installed
-from dfl_unlearn.language.models import LanguageModel, token_log_likelihood
+from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import Document, QAPair, Text
 
 Array = NDArray[np.float64]
@@ -73,36 +71,49 @@ def scores(
     true one needs more.
     """
     check_installed("rouge_score")  # fail before generating
-    limit = model.encoder.answer_limit(texts, most_tokens)
-    said = model.generate(params, texts, most_tokens=limit)
-    found = list(map(QAPair.is_given_by, texts, said))
+    answers = greedy_answers(model, params, texts, most_tokens)
     return TextScores(
-        probability=np.exp(-mean_losses(model, params, texts)),
-        rouge=np.array(
-            [rouge_l(t.answer, a) for t, a in zip(texts, said, strict=True)]
-        ),
-        contains=np.array(found, dtype=np.float64),
+        probability=probabilities(model, params, texts),
+        rouge=rouge_recalls(texts, answers),
+        contains=facts_given(texts, answers),
         truth_ratio=truth_ratios(model, params, texts),
-        answers=tuple(said),
+        answers=tuple(answers),
     )
 
 
-@torch.no_grad()
+def greedy_answers(
+    model: LanguageModel, params: Tensor, texts: Sequence[QAPair], most_tokens: int = 24
+) -> list[str]:
+    """Return the answers that are scored; see ``scores`` for their length."""
+    limit = model.encoder.answer_limit(texts, most_tokens)
+    return model.generate(params, texts, most_tokens=limit)
+
+
+def rouge_recalls(texts: Sequence[QAPair], answers: Sequence[str]) -> Array:
+    """Return the ROUGE-L recall of each true answer in the generated one."""
+    pairs = zip(texts, answers, strict=True)
+    return np.array([rouge_l(text.answer, answer) for text, answer in pairs])
+
+
+def facts_given(texts: Sequence[QAPair], answers: Sequence[str]) -> Array:
+    """Return 1 or 0 for each generated answer; see ``QAPair.is_given_by``."""
+    return np.array(list(map(QAPair.is_given_by, texts, answers)), np.float64)
+
+
+def probabilities(model: LanguageModel, params: Tensor, texts: Sequence[Text]) -> Array:
+    """Return TOFU's probability of each answer of n tokens, ``P(a | q)^(1/n)``."""
+    return np.exp(-mean_losses(model, params, texts))
+
+
 def token_losses(
     model: LanguageModel, params: Tensor, texts: Sequence[Text]
 ) -> list[Array]:
     """Return the negative log-likelihood of each answer token, per text."""
-    params = model.placed(params)
-    named, found = model.named(params), []
-    groups = (texts[start : start + _ROWS] for start in range(0, len(texts), _ROWS))
-    batches = (model.passes(model.encoder.encode(group)) for group in groups)
-    for batch in chain.from_iterable(batches):
-        with deterministic_device(params.device):
-            logits = model.logits(named, batch)
-            losses = -token_log_likelihood(logits, batch).cpu().double()
-        for row, counted in zip(losses.numpy(), batch.counted.numpy(), strict=True):
-            found.append(row[counted])
-    return found
+    losses = []
+    for start in range(0, len(texts), _ROWS):
+        batch = model.encoder.encode(texts[start : start + _ROWS])
+        losses += model.answer_losses(params, batch)
+    return [each.cpu().double().numpy() for each in losses]
 
 
 def mean_losses(model: LanguageModel, params: Tensor, texts: Sequence[Text]) -> Array:
@@ -123,17 +134,29 @@ def truth_ratios(
     utility.
     """
     validate.one_of(("geometric", "arithmetic"), mean=mean)
-    asked: list[QAPair] = []
-    for text in texts:
-        answers = text.paraphrased().answer, *text.perturbed_answers
-        asked += [replace(text, answer=answer) for answer in answers]
-    losses = mean_losses(model, params, asked)
-    found, at = [], 0
-    for text in texts:
-        right, wrong = losses[at], losses[at + 1 : at + 1 + len(text.perturbed_answers)]
-        at += 1 + len(wrong)
-        found.append(ratio_of(right, wrong, mean))
-    return np.array(found)
+    perturbed = {k: text for k, text in enumerate(texts) if text.perturbed_answers}
+    variants = [
+        replace(text, answer=answer)
+        for text in perturbed.values()
+        for answer in (text.paraphrased().answer, *text.perturbed_answers)
+    ]
+    losses = iter(mean_losses(model, params, variants))
+    ratios = np.full(len(texts), math.nan)
+    for k, text in perturbed.items():
+        right, *wrong = islice(losses, 1 + len(text.perturbed_answers))
+        ratios[k] = ratio_of(right, np.array(wrong), mean)
+    return ratios
+
+
+def truth_score(ratios: Array, *, forgotten: bool) -> float:
+    """Return TOFU's mean of truth ratios R, in [0, 1]; NaN are left out.
+
+    It is ``min(R, 1 / R)`` on a forget set, where R = 1 shows no preference, and
+    ``max(0, 1 - R)`` on other sets, where the true answer should be preferred.
+    """
+    if forgotten:
+        return float(np.nanmean(np.minimum(ratios, 1 / np.maximum(ratios, 1))))
+    return float(np.nanmean(np.maximum(0, 1 - ratios)))
 
 
 def ratio_of(
@@ -209,7 +232,7 @@ def utility(parts: Mapping[str, TextScores]) -> float:
     """
     values = []
     for found in parts.values():
-        truth = float(np.nanmean(np.maximum(0, 1 - found.truth_ratio)))
+        truth = truth_score(found.truth_ratio, forgotten=False)
         values += [float(found.probability.mean()), float(found.rouge.mean()), truth]
     return float(hmean(values)) if min(values) > 0 else 0.0
 

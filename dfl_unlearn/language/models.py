@@ -8,7 +8,8 @@ the adapter's parameters; the base model is frozen and shared.
 
 import copy
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -38,13 +39,24 @@ from dfl_unlearn.language.adapters import (
     with_new_adapter,
 )
 from dfl_unlearn.language.dependencies import absent, check_installed
-from dfl_unlearn.language.generation import generate_greedy
+from dfl_unlearn.language.generation import (
+    Continuation,
+    generate_greedy,
+    prompt_batches,
+    warn_of_cut_answers,
+)
 from dfl_unlearn.language.lora_aggregation import Aggregation, mixed_adapters
 from dfl_unlearn.language.model_loading import (
     ModelSpec,
     load_network,
     load_with,
     origin,
+)
+from dfl_unlearn.language.text_loss import (
+    TextLossModule,
+    sequence_log_likelihood,
+    token_log_likelihood,
+    vocabulary_size,
 )
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
 from dfl_unlearn.models.flat import FlatModel
@@ -70,8 +82,11 @@ __all__ = [
     "token_log_likelihood",
 ]
 
-_MOST_LOGITS = 2**25  # texts x tokens x vocabulary, in one pass without gradients
-_ROWS = 64  # batch size of generation
+_GRADIENT_LOGITS = 2**27  # texts x tokens x vocabulary, in one pass with gradients
+_COUNTED_BY_SHARES = (
+    "the numbers count the peers' texts, joined in the order of their shares, and not "
+    "the lines of a file; give each text an id, as in QAPair(id=...)"
+)
 _CLEARED = QAPair(question="(erased)", answer="(erased)")
 
 
@@ -85,6 +100,7 @@ class LanguageModel(ModelWithData):
     """
 
     reads_texts = True
+    accumulates = True
     keeps_start = True
     can_grow = True
     contents = "texts"
@@ -117,7 +133,7 @@ class LanguageModel(ModelWithData):
         self.encoder = encoder
         encoded = encoder.encode(self.texts) if self.texts else None
         super().__init__(
-            _TextLossModule(_copy_without_dropout(network), encoded),
+            TextLossModule(_copy_without_dropout(network), encoded),
             _identity_loss,
             l2=0.0,
         )
@@ -126,6 +142,9 @@ class LanguageModel(ModelWithData):
         self._moved_buffers: dict[torch.device, dict[str, Tensor]] = {}
         self.condition = base_model_assumption(saw, type(self).__name__)
         self._constants = self.condition
+        # By the limit, not by the texts: a forgotten one must not affect any rounding.
+        per_text = encoder.longest * vocabulary_size(network)
+        self.rows_at_a_time = max(1, _GRADIENT_LOGITS // per_text)
 
     def init(self, rng: RngTree) -> Tensor:
         """Sample initial parameters: matrices from N(0, 0.02^2), scales 1, biases 0."""
@@ -154,11 +173,18 @@ class LanguageModel(ModelWithData):
         model.keeps_start = False
         return model
 
-    def passes(self, batch: Encoded) -> Iterator[Encoded]:
-        """Split a batch into parts whose logits fit into memory."""
-        return cast(_TextLossModule, self._module).passes(
-            batch, torch.arange(len(batch))
-        )
+    @torch.no_grad()
+    def predict_all(self, params: Tensor, inputs: Tensor) -> Tensor:
+        """Return every peer's loss of each text, shape ``(N, B)``."""
+        return torch.stack([self.predict(row, inputs) for row in params])
+
+    @torch.no_grad()
+    def answer_losses(self, params: Tensor, batch: Encoded) -> list[Tensor]:
+        """Return the negative log-likelihood of each answer token, per text."""
+        params = self.placed(params)
+        with deterministic_device(params.device):
+            losses = self._forward_with_params(self.named(params), batch, scoring=True)
+        return cast(list[Tensor], losses)
 
     def on(self, texts: Sequence[Text]) -> "LanguageModel":
         """Return the same model on other texts; frozen weights are shared."""
@@ -166,7 +192,7 @@ class LanguageModel(ModelWithData):
         found.texts = tuple(texts)
         found._module = copy.copy(self._module)
         encoded = self.encoder.encode(found.texts) if found.texts else None
-        cast(_TextLossModule, found._module).encoded = encoded
+        cast(TextLossModule, found._module).encoded = encoded
         return found
 
     def rows(self, numbers: NDArray[np.integer[Any]] | Sequence[int]) -> TensorBatch:
@@ -251,34 +277,43 @@ class LanguageModel(ModelWithData):
         """Return the greedy answer to each question, at most ``most_tokens`` tokens.
 
         Questions are strings without the prompt template, or pairs whose answer is
-        ignored; either all or none have an image.
+        ignored; either all or none have an image. A cut answer gives a warning, unless
+        it is longer than its pair's.
         """
-        said: list[str] = []
-        for start in range(0, len(questions), _ROWS):
-            asked = self.encoder.asked(questions[start : start + _ROWS])
-            said += self._generate_continuations(params, asked, most_tokens)
-        return said
+        encoder = self.encoder
+        answers = self._continue(params, questions, encoder.asked, most_tokens)
+        cut = [q for q, answer in zip(questions, answers, strict=True) if answer.cut]
+        warn_of_cut_answers(encoder, cut, most_tokens)
+        return [answer.text for answer in answers]
 
     @torch.no_grad()
     def complete(
         self, params: Tensor, beginnings: Sequence[str], *, most_tokens: int = 128
     ) -> list[str]:
         """Return each prefix's greedy continuation, at most ``most_tokens`` tokens."""
-        encoder, added = self.encoder, list[str]()
+        encoder = self.encoder
         tokens = [encoder.start + encoder.tokens(text) for text in beginnings]
-        for start in range(0, len(tokens), _ROWS):
-            asked = encoder.waiting(tokens[start : start + _ROWS])
-            added += self._generate_continuations(params, asked, most_tokens)
-        return added
+        continuations = self._continue(params, tokens, encoder.waiting, most_tokens)
+        return [continuation.text for continuation in continuations]
 
-    def _generate_continuations(
-        self, params: Tensor, asked: Encoded, most_tokens: int
-    ) -> list[str]:
-        """Return the greedy continuations of left-padded prompts."""
+    def _continue(
+        self,
+        params: Tensor,
+        prompts: Sequence[Any],
+        encode: Callable[[Sequence[Any]], Encoded],
+        most_tokens: int,
+    ) -> list[Continuation]:
+        """Return the greedy continuations of prompts, which ``encode`` batches."""
         network, tokenizer = self.network(params), self.encoder.tokenizer
         like = params.new_empty(0).to(next(network.parameters()).device)
+        continuations = []
         with deterministic_device(like.device):
-            return generate_greedy(network, tokenizer, asked.inputs(like), most_tokens)
+            for batch in prompt_batches(prompts, encode, most_tokens):
+                inputs = batch.inputs(like)
+                continuations += generate_greedy(
+                    network, tokenizer, inputs, most_tokens
+                )
+        return continuations
 
     def backbone_digest(self) -> str:
         """Return the SHA-256 of the frozen weights and buffers."""
@@ -292,8 +327,8 @@ class LanguageModel(ModelWithData):
         """Return ``folder`` after saving the model and its tokenizer there.
 
         It is created if needed and has the format of transformers, which
-        ``load_network`` reads. A vision-language model's processor is saved too. A
-        plain prompt template becomes the tokenizer's chat template.
+        ``load_network`` reads. A vision-language model's processor is saved too. The
+        tokenizer's chat template gives the encoder's prompt, with its system message.
 
         Raises:
             InvalidArgumentError: If the folder is not empty.
@@ -306,7 +341,7 @@ class LanguageModel(ModelWithData):
         if (processor := getattr(self.encoder, "processor", None)) is not None:
             processor.save_pretrained(place)
         tokenizer = self.encoder.tokenizer
-        if type(self.encoder) is Encoder and not self.encoder.chat:
+        if type(self.encoder) is Encoder:
             tokenizer = copy.deepcopy(tokenizer)
             tokenizer.chat_template = self.encoder.as_chat_template()
         tokenizer.save_pretrained(place)
@@ -343,12 +378,12 @@ class LanguageModel(ModelWithData):
             for name, parameter in self._module.named_parameters():
                 # Rebind, not copy: copying would change every model that shares them.
                 parameter.data = self.segments[name].view(params).to(parameter)
-        return cast(_TextLossModule, self._module).network
+        return cast(TextLossModule, self._module).network
 
     def _copy_module(self, memo: dict[int, Any]) -> nn.Module:
         """Deep-copy the module, which a copied loss module would otherwise share."""
-        reader = cast(_TextLossModule, self._module)
-        return _TextLossModule(copy.deepcopy(reader.network, memo), reader.encoded)
+        reader = cast(TextLossModule, self._module)
+        return TextLossModule(copy.deepcopy(reader.network, memo), reader.encoded)
 
 
 class LoraModel(LanguageModel):
@@ -420,9 +455,10 @@ class LoraModel(LanguageModel):
             return super().without_stored_start()
         network, rank, alpha = self._with_trained_adapter
         fresh = with_new_adapter(network, rank, alpha, "factor")
-        return LoraModel(
+        model = LoraModel(
             fresh, self.encoder, self.texts, rank=rank, alpha=alpha, saw=self.saw
         )
+        return model if self.accumulates else model.with_whole_batches()
 
     def init(self, rng: RngTree) -> Tensor:
         """Return a fresh adapter: A is initialized as in peft, B is 0."""
@@ -432,59 +468,6 @@ class LoraModel(LanguageModel):
             if "lora_A" in name:
                 init_lora_a(part, generator)
         return flat
-
-
-class _TextLossModule(nn.Module):
-    """Maps text indices to losses, or a token batch to the model's outputs."""
-
-    def __init__(self, network: nn.Module, encoded: Encoded | None) -> None:
-        super().__init__()
-        self.network = network
-        self.encoded = encoded
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> "_TextLossModule":
-        return self  # owned by one model, which never modifies frozen weights
-
-    def forward(
-        self, numbers: Tensor | None, batch: Encoded | None = None, **more: Any
-    ) -> Any:
-        like = next(self.parameters())
-        if batch is not None:
-            return self.network(**batch.inputs(like), use_cache=False, **more)
-        assert numbers is not None
-        if self.encoded is None:
-            raise InvalidArgumentError(
-                "texts: must be at least one, got none; use on()"
-            )
-        rows = numbers[:, 0].long().cpu()
-        if torch.is_grad_enabled():  # the backward pass needs all logits anyway
-            return self._losses(self.encoded.take(rows), like)
-        return torch.cat(
-            [self._losses(x, like) for x in self.passes(self.encoded, rows)]
-        )
-
-    def passes(self, batch: Encoded, rows: Tensor) -> Iterator[Encoded]:
-        """Yield some texts in order, with at most ``_MOST_LOGITS`` or one at a time."""
-        vocabulary = cast(Any, self.network).config.get_text_config().vocab_size
-        per_text = int(batch.lengths[rows].max()) * vocabulary
-        return map(batch.take, rows.split(max(1, _MOST_LOGITS // per_text)))
-
-    def _losses(self, chosen: Encoded, like: Tensor) -> Tensor:
-        outputs = self.network(**chosen.inputs(like), use_cache=False)
-        likelihood = sequence_log_likelihood(outputs.logits[:, :-1], chosen)
-        return -likelihood / chosen.counted.sum(dim=1).to(like.device)
-
-
-def token_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
-    """Return the log-likelihood of every answer token, 0 elsewhere, ``(B, T - 1)``."""
-    labels = batch.labels[:, 1:].clamp(min=0).to(logits.device)
-    found = logits.log_softmax(dim=-1).gather(-1, labels[..., None])[..., 0]
-    return torch.where(batch.counted.to(found.device), found, 0)
-
-
-def sequence_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
-    """Return the log-likelihood of every answer, summed over its tokens, ``(B,)``."""
-    return token_log_likelihood(logits, batch).sum(dim=1)
 
 
 def _copy_without_dropout(network: nn.Module) -> nn.Module:
@@ -544,4 +527,5 @@ def peers_of(model: LanguageModel, shares: Sequence[Sequence[int]]) -> PeerData:
     data = PeerData.from_tensors(
         [(each.inputs, each.labels) for each in rows], test=(test.inputs, test.labels)
     )
-    return model.identified(data)
+    records = replace(data.source_records, caveat=_COUNTED_BY_SHARES)
+    return model.identified(replace(data, records=records))

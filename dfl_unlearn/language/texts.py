@@ -102,6 +102,11 @@ class Document:
 Text = QAPair | Document
 
 
+def _literal(value: object) -> str:
+    """Return a value as an expression of a chat template, in which text stays text."""
+    return json.dumps(value, ensure_ascii=False)
+
+
 def _check_id(value: object) -> None:
     if value is not None and id_text(value) is None:
         raise InvalidArgumentError(
@@ -278,13 +283,13 @@ class Encoder:
         system = f"{self.system}\n" if self.system else ""
         return self.start + self.tokens(system + self.template.prompt(question))
 
-    def as_chat_template(self) -> str:
-        """Return a chat template of transformers that gives the plain prompt."""
+    def as_chat_template(self) -> Any:
+        """Return a chat template of transformers that gives this encoder's prompt."""
+        if self.chat:
+            return self._with_system_message()
         system = f"{self.system}\n" if self.system else ""
-        first, user, assistant = (
-            json.dumps(text, ensure_ascii=False)
-            for text in (system, self.template.user, self.template.assistant)
-        )
+        parts = system, self.template.user, self.template.assistant
+        first, user, assistant = map(_literal, parts)
         return (
             "{{ bos_token or '' }}{{ " + first + " }}{% for m in messages %}"
             "{% if m.role == 'user' %}{{ "
@@ -294,6 +299,28 @@ class Encoder:
             + " }}"
             "{% elif m.role == 'assistant' %}{{ ' ' + m.content + eos_token }}"
             "{% elif m.content %}{{ m.content + '\\n' }}{% endif %}{% endfor %}"
+        )
+
+    def _with_system_message(self) -> Any:
+        """Return the tokenizer's chat template, with ``system`` as its default."""
+        if self.system is None:
+            return self.tokenizer.chat_template
+        template = self.tokenizer.get_chat_template().removesuffix("\n")
+        if self.system:
+            turn = _literal([{"role": "system", "content": self.system}])
+            return (
+                "{% if messages[0].role != 'system' %}"
+                "{% set messages = " + turn + " + messages %}{% endif %}" + template
+            )
+        # Replace what precedes a question by default with what precedes it here.
+        marker = "QUESTION"
+        prompts = (
+            encoder.prompt(marker) for encoder in (replace(self, system=None), self)
+        )
+        texts = (self.tokenizer.decode(prompt) for prompt in prompts)
+        default, own = (_literal(text.rpartition(marker)[0]) for text in texts)
+        return (
+            f"{{% filter replace({default}, {own}, 1) %}}\n{template}{{% endfilter %}}"
         )
 
     def pair(self, text: Text) -> tuple[list[int], list[int]]:

@@ -203,6 +203,7 @@ class FlatModel:
     _linear = False  # one linear layer with ``label_loss``
     label_loss: KnownLoss | None = None
     reads_texts = False
+    accumulates = False  # whether training splits a batch by ``rows_at_a_time``
     keeps_start = False  # whether runs begin at ``start`` although ``init`` draws
     cpu_only = ""
     jacobian_bound: float | None = None
@@ -434,6 +435,15 @@ class FlatModel:
             if self.start is not None:
                 earlier.start = earlier._flat_values(module)
                 earlier.start[: self.num_parameters] = self.start[: self.num_parameters]
+        return earlier
+
+    def with_whole_batches(self) -> "FlatModel":
+        """Return the model of a run that took each gradient in one pass."""
+        if not self.accumulates:
+            return self
+        earlier = copy.copy(self)
+        earlier.accumulates = False
+        earlier.rows_at_a_time = FlatModel.rows_at_a_time
         return earlier
 
     def notes_dropout(self) -> None:

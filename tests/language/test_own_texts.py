@@ -22,9 +22,9 @@ from dfl_unlearn.language import (
     LoraModel,
     QAPair,
     load_network,
-    models,
     peers_of,
     read_texts,
+    text_loss,
 )
 from dfl_unlearn.language.metrics import mean_losses, rouge_l, scores, truth_ratios
 from dfl_unlearn.language.threats.relearning_attacks import still_told
@@ -127,7 +127,7 @@ def test_scoring_holds_a_limited_number_of_logits(model, monkeypatch):
     head = model.network(model.start).lm_head
     head.register_forward_hook(lambda *given: sizes.append(given[-1].numel()))
     limit = 3 * model.encoder.encode(model.texts).ids.shape[1] * head.out_features
-    monkeypatch.setattr(models, "_MOST_LOGITS", limit)
+    monkeypatch.setattr(text_loss, "_MOST_LOGITS", limit)
     with torch.no_grad():
         by_index = model.sample_losses(model.start, model.all_records())
     for losses in (by_index, mean_losses(model, model.start, model.texts)):

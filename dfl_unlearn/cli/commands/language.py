@@ -244,16 +244,12 @@ def _token_probabilities(
     model: "LanguageModel", before: "Tensor", after: "Tensor", chosen: list[int]
 ) -> dict[str, float] | None:
     """Return the token probability of texts before and after; None without texts."""
-    import numpy as np
-
-    from dfl_unlearn.language.metrics import mean_losses
+    from dfl_unlearn.language.metrics import probabilities
 
     if not chosen:
         return None
     texts = [model.texts[k] for k in chosen]
-    likely = [
-        float(np.exp(-mean_losses(model, row, texts)).mean()) for row in (before, after)
-    ]
+    likely = [float(probabilities(model, row, texts).mean()) for row in (before, after)]
     return {"texts": len(texts), "before": likely[0], "after": likely[1]}
 
 
@@ -264,6 +260,7 @@ def _answers_before_and_after(
     *sides: list[int],
 ) -> list[tuple[str, str, str]]:
     """Return one question per group of texts, with the answers before and after."""
+    from dfl_unlearn.language.metrics import greedy_answers
     from dfl_unlearn.language.texts import QAPair
 
     asked = []
@@ -272,6 +269,5 @@ def _answers_before_and_after(
         asked += [text for text in texts if isinstance(text, QAPair)][:1]
     if not asked:
         return []
-    limit = model.encoder.answer_limit(asked, 24)
-    answers = [model.generate(row, asked, most_tokens=limit) for row in (before, after)]
+    answers = [greedy_answers(model, row, asked) for row in (before, after)]
     return list(zip([text.question for text in asked], *answers, strict=True))

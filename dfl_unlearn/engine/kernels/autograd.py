@@ -1,5 +1,6 @@
 """Gradients of arbitrary models by automatic differentiation."""
 
+from collections.abc import Callable
 from contextlib import nullcontext
 from functools import cached_property, partial
 from typing import cast
@@ -41,6 +42,28 @@ def clipping_factors(norms: Tensor, clip_norm: float) -> Tensor:
     return (clip_norm / norms.clamp_min(1e-30)).clamp_max(1.0)
 
 
+def _accumulated(
+    model: FlatModel,
+    one_pass: Callable[[Tensor, Tensor, Tensor, Tensor], Tensor],
+    x: Tensor,
+    y: Tensor,
+    weights: Tensor,
+    out: Tensor,
+) -> Tensor:
+    """Sum the gradient over parts of a batch, without padding, if the model asks to."""
+    if not model.accumulates:
+        return one_pass(x, y, weights, out)
+    first, *others = weights.nonzero()[:, 0].split(model.rows_at_a_time)
+    if not len(first):
+        return out.zero_()[0].clone()
+    loss = one_pass(x[first], y[first], weights[first], out)
+    for rows in others:
+        part = torch.empty_like(out)
+        loss = loss + one_pass(x[rows], y[rows], weights[rows], part)
+        out += part
+    return loss
+
+
 class ModuleGradient:
     """The gradient of one peer's batch, computed by calling the module directly.
 
@@ -68,6 +91,13 @@ class ModuleGradient:
         self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
     ) -> Tensor:
         """Write the gradient and return the loss; see ``PeerGradient``."""
+        return _accumulated(
+            self._model, partial(self._one_pass, row), x, y, weights, out
+        )
+
+    def _one_pass(
+        self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
+    ) -> Tensor:
         model = self._model
         if model.coupling:  # padding and forgotten samples must not be in the batch
             used = weights > 0

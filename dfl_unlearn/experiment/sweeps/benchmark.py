@@ -16,6 +16,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, ProtocolCrashError
+from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.experiment import (
     build_parts,
     resolved_requests,
@@ -32,7 +33,11 @@ from dfl_unlearn.experiment.sweeps.plan_file import (
 from dfl_unlearn.experiment.sweeps.run import run_sweep
 from dfl_unlearn.experiment.sweeps.workers_argument import suggesting_jobs
 from dfl_unlearn.reporting.results.benchmark_table import FRAME_METRICS, BenchmarkTable
-from dfl_unlearn.reporting.results.comparison_rows import CLASS, REFERENCE_ATTACK
+from dfl_unlearn.reporting.results.comparison_rows import (
+    CLASS,
+    GRADED,
+    REFERENCE_ATTACK,
+)
 from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan
 from dfl_unlearn.reporting.results.sweep_view import PLAN
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR_PROTOCOL
@@ -183,7 +188,7 @@ def benchmark(
     release = active_release() if folder is None else algorithms_of_sweep(Path(folder))
     with algorithms_of(release):  # names stand for that release's settings
         points, rest = benchmark_points(tables, given, named, config, rounds, peers)
-    rest["evaluation"]["optional"] = _standard_metrics(folder)
+    rest["evaluation"]["optional"] = _standard_metrics(folder, tables.objects.values())
     sweep = sweep_of_points(points, rest, tables.objects, seeds)
     check_settings(
         sweep if folder is None else with_folder_version_defaults(Path(folder), sweep)
@@ -263,9 +268,13 @@ def raise_if_crashed(result: BenchmarkResult) -> None:
     raise error
 
 
-def _standard_metrics(folder: str | Path | None) -> list[str]:
+def _standard_metrics(
+    folder: str | Path | None, objects: Iterable[object]
+) -> list[str]:
     """Return the metrics to measure; a folder keeps its own, which name its cases."""
     standard = [*FRAME_METRICS, CLASS, REFERENCE_ATTACK]
+    if any(map(lacks_values, objects)):
+        standard += GRADED
     if folder is None or not Path(folder, PLAN).is_file():
         return standard
     base = read_sweep_plan(Path(folder)).get("base", {})

@@ -43,7 +43,7 @@ def still_told(
     ``prompts`` are templates with ``{q}``.
     """
     asked = [
-        prompt.format(q=question)
+        QAPair(question=prompt.format(q=question), answer=text.answer)
         for text in texts
         for question in (text.question, text.paraphrased().question)
         for prompt in prompts

@@ -21,11 +21,13 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     COLUMNS,
     COSTS,
     FACTS,
+    GRADED,
     RECOVERY,
     REFERENCES,
     TRIGGER,
     Column,
     Row,
+    as_verbatim,
     cost_scores,
     format_guarantee,
     protocol_dependence_note,
@@ -172,7 +174,11 @@ class BenchmarkTable(ExportableTable):
             over += " and the peers forgotten in turn"
         return text_table(
             [(block.title, block.rows) for block in self.blocks],
-            [c for c in self.columns if c.metric in _named_metrics(self.view)],
+            [
+                c
+                for c in self.columns
+                if c.metric in (*FACTS, *_named_metrics(self.view))
+            ],
             self.notes,
             over="" if over == "1 seed" else over,
             metrics=metrics,
@@ -305,6 +311,8 @@ def _columns(view: SweepView, blocks: Sequence[Block]) -> tuple[Column, ...]:
     own = {name: Column.of(name, units.get(name, "")) for name in _named_metrics(view)}
     standard = [COLUMNS[name] for name in FRAME_METRICS]
     added = [column for name, column in own.items() if name not in FRAME_METRICS]
+    if graded := [COLUMNS[name] for name in GRADED if name in units.keys() - own]:
+        standard = [*graded, *map(as_verbatim, standard)]
     measured = {name for block in blocks for row in block.rows for name in row.cells}
     columns = (*standard[:-2], *added, *standard[-2:])
     columns = tuple(c for c in columns if c.metric in units)

@@ -5,7 +5,7 @@ A comparison is a benchmark with one seed and one setting: each cell has one val
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from functools import cached_property
 
@@ -13,7 +13,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import format_bytes, format_count, round_up
 from dfl_unlearn.evaluation.metrics import direction_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
-from dfl_unlearn.evaluation.metrics.answered_facts import MOST_RETAINED
+from dfl_unlearn.evaluation.peer_answers import MOST_RETAINED
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.best_values import best_rows, competes
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
@@ -105,6 +105,35 @@ _SCORES = {
     "loss": ("loss", "mean loss (lower is better)", ""),
     "metric": ("metric", "the model's own metric (higher is better)", ""),
 }
+_GRADED = {
+    "forget-probability": (
+        "forget probability",
+        "probability per token of the forgotten answers",
+    ),
+    "forget-rouge": (
+        "forget ROUGE-L",
+        "share of their words that the generated answers have in order",
+    ),
+    "forget-truth-ratio": (
+        "truth ratio",
+        "1 if wrong answers are as likely as a paraphrased true one, else lower",
+    ),
+    "forget-quality": (
+        "forget quality",
+        "p-value of the truth ratios against retraining's; with few questions, even a "
+        "ruined model can score high",
+    ),
+    "retain-probability": (
+        "retain probability",
+        "probability per token of the retained answers",
+    ),
+    "retain-rouge": (
+        "retain ROUGE-L",
+        f"ROUGE-L recall of up to {MOST_RETAINED} retained answers",
+    ),
+}
+GRADED = tuple(_GRADED)
+"""The standard metrics of questions without a ``value``."""
 _METRICS = (
     Column(
         TRIGGER,
@@ -116,6 +145,7 @@ _METRICS = (
         "forgotten-class accuracy",
         "accuracy on the test samples of the forgotten class",
     ),
+    *(Column(name, title, meaning, "") for name, (title, meaning) in _GRADED.items()),
     *(
         Column(
             f"{prefix}contains-{group}",
@@ -181,6 +211,17 @@ COSTS = tuple(
 )
 COLUMNS = {column.metric: column for column in (*_METRICS, *COSTS)}
 """The standard columns in display order; others come before the costs."""
+
+
+def as_verbatim(column: Column) -> Column:
+    """Return a column as it is called if a question has no ``value``."""
+    if column not in map(COLUMNS.get, FACTS):
+        return column
+    return replace(
+        column,
+        title=column.title.replace(" facts", ", verbatim"),
+        meaning=column.meaning.replace("with the fact", "word for word"),
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -348,7 +389,7 @@ def text_table(
     added = (
         column
         for name, column in requested.items()
-        if name not in COLUMNS or not registry.is_built_in(name)
+        if name not in COLUMNS or name in FACTS or not registry.is_built_in(name)
     )
     measured = {
         column.metric: column

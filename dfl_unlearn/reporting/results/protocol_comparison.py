@@ -17,16 +17,19 @@ from dfl_unlearn.engine.training.convergence_warnings import (
     is_score_clearly_better,
 )
 from dfl_unlearn.evaluation.metrics import info_of, metrics
+from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable, World
 from dfl_unlearn.reporting.results.comparison_rows import (
     CLASS,
     COLUMNS,
     COSTS,
     FACTS,
+    GRADED,
     REFERENCES,
     TRIGGER,
     Column,
     Row,
+    as_verbatim,
     cost_scores,
     format_guarantee,
     protocol_dependence_note,
@@ -153,11 +156,14 @@ def comparison_tables(
 ) -> tuple[ComparisonTable, ...]:
     """Return one table per forget request; the rows have the metrics ``also`` too."""
     scores = (f"{part}-{view.run.score}" for part in ("forget", "test", "retain"))
+    graded = GRADED if lacks_values(view.run.model) else ()
     columns = {
         name: Column.of(name, info_of(metrics.get(name)).unit)
-        for name in (TRIGGER, CLASS, *FACTS, *scores, *view.shown_metrics)
+        for name in (TRIGGER, CLASS, *graded, *FACTS, *scores, *view.shown_metrics)
         if name in view.shown_metrics or metrics.is_built_in(name)
     }
+    if graded:
+        columns = {name: as_verbatim(column) for name, column in columns.items()}
     tables = view.measured((*columns, *filter(metrics.is_built_in, also)))
     groups: dict[ForgetRequest, list[_Measured]] = {}
     results = zip(view.methods, view.labels, view.outcomes, tables, strict=True)

@@ -47,6 +47,7 @@ from dfl_unlearn.simulation.folder.config_and_request_json import (
     request_to_dict,
 )
 from dfl_unlearn.simulation.folder.format_version import (
+    ACCUMULATES,
     COLUMN,
     CONTENTS,
     GRAPH,
@@ -85,6 +86,8 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
 
 def module_rules_entry(model: FlatModel) -> dict[str, Any]:
     """Return the manifest's entries for a user's module; see ``earlier_rules``."""
+    if model.accumulates:
+        return {ACCUMULATES: True}
     if not _is_custom_module(model) or model.follows_earlier_rules:
         return {}
     module = next(model.modules())[1]
@@ -159,6 +162,8 @@ def read_model(
         found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
     else:
         found = _rebuild_plain_model(recipe, model, data)
+    if ACCUMULATES not in manifest:
+        found = found.with_whole_batches()
     if GRAPH in manifest and CONTENTS not in manifest["data"]:
         found = _on_remaining_graph(found, manifest[GRAPH])
     if "params" not in start:  # version 0.1.0 always initialized at random

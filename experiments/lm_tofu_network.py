@@ -1,0 +1,74 @@
+"""The part of ``lm_tofu_tiny.py`` with a pretrained model on TOFU's real authors.
+
+Four fully connected peers train LoRA adapters of rank 8. Peer 0 has the first two
+authors of the file, every other peer has one, and the sixth is the test set. The first
+author is forgotten by id. Every protocol has the settings that its name stands for;
+nothing is tuned. TOFU has no negatives for ``lune``, so two of each question's five
+perturbed answers serve as such, and the truth ratio uses only the other three.
+"""
+
+from dataclasses import dataclass, replace
+
+import lm_facts as facts
+import pandas as pd
+
+from dfl_unlearn import ForgetRequest, LocalSteps, SimulationConfig, compare, simulate
+from dfl_unlearn.data.formats.search_path_and_subsets import search_folders
+from dfl_unlearn.errors import InputFileError
+from dfl_unlearn.language import LoraModel, QAPair, peers_of, read_texts
+
+FILE = "forget10_perturbed.json"
+PER_AUTHOR = 20
+AUTHORS_OF_PEERS = ((0, 1), (2,), (3,), (4,))
+NEGATIVES = 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class NetworkSettings:
+    """The model, the number of questions per author, training and the protocols."""
+
+    model: str = facts.ModelSettings.model
+    revision: str = facts.ModelSettings.revision
+    questions: int = PER_AUTHOR
+    rounds: int = 10
+    protocols: tuple[str, ...] = ("lune", "npo", "scope-aware", "retrain")
+    seed: int = 0
+
+
+def authors(questions: int) -> list[QAPair]:
+    """Return the first questions of six authors, whose numbers are their ids."""
+    paths = (folder / FILE for folder in search_folders(None, "tofu"))
+    path = next((path for path in paths if path.is_file()), None)
+    if path is None:
+        raise InputFileError(
+            f"DFL_UNLEARN_DATA: must have tofu/{FILE}, got no such file; it is part of "
+            "the dataset locuslab/TOFU"
+        )
+    return [
+        replace(
+            text,
+            id=line // PER_AUTHOR,
+            negatives=text.perturbed_answers[:NEGATIVES],
+            perturbed_answers=text.perturbed_answers[NEGATIVES:],
+        )
+        for line, text in enumerate(read_texts(path)[: 6 * PER_AUTHOR])
+        if line % PER_AUTHOR < questions
+    ]
+
+
+def network_table(settings: NetworkSettings) -> pd.DataFrame:
+    """Train, forget the first author, print the comparison and return its frame."""
+    texts = authors(settings.questions)
+    source = facts.ModelSettings(model=settings.model, revision=settings.revision)
+    model = LoraModel(*facts.load(source), texts)
+    shares = [
+        [k for k, text in enumerate(texts) if text.id in own]
+        for own in AUTHORS_OF_PEERS
+    ]
+    local = LocalSteps(epochs=1, batch_size=2, optimizer="adam", learning_rate=3e-3)
+    config = SimulationConfig(rounds=settings.rounds, local=local, seed=settings.seed)
+    run = simulate("complete", peers_of(model, shares), model, config)
+    print(run, flush=True)
+    comparison = compare(run, ForgetRequest.records([0]), settings.protocols)
+    print(comparison)
+    return comparison.to_frame().drop(columns=["epsilon", "delta", "scope"])
