@@ -54,6 +54,15 @@ class ModelSpec:
             )
 
 
+def as_spec(spec: ModelSpec | str | Path) -> ModelSpec:
+    """Return what a folder or a name stands for; see ``load_network``."""
+    validate.of_type((ModelSpec, str, Path), spec=spec)
+    if isinstance(spec, ModelSpec):
+        return spec
+    local = isinstance(spec, Path) or spec.startswith((".", "/")) or Path(spec).exists()
+    return ModelSpec(source="path" if local else "hub", name=str(spec))
+
+
 def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
     """Return the module and encoder that ``LanguageModel`` and ``LoraModel`` take.
 
@@ -69,13 +78,7 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
     check_installed("transformers", "tokenizers")
     from transformers import AutoModelForCausalLM
 
-    validate.of_type((ModelSpec, str, Path), spec=spec)
-    if not isinstance(spec, ModelSpec):
-        local = (
-            isinstance(spec, Path) or spec.startswith((".", "/")) or Path(spec).exists()
-        )
-        spec = ModelSpec(source="path" if local else "hub", name=str(spec))
-    network, tokenizer = load_with(AutoModelForCausalLM, spec)
+    network, tokenizer = load_with(AutoModelForCausalLM, as_spec(spec))
     plain = Encoder(tokenizer).as_chat_template()  # as ``LanguageModel.save`` writes it
     chat = tokenizer.chat_template not in (None, "", plain)
     return network, Encoder(tokenizer, chat=chat)

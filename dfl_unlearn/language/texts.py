@@ -342,7 +342,7 @@ class Encoder:
 
     def answer_limit(self, pairs: Sequence[QAPair], usual: int = 0) -> int:
         """Return ``usual`` tokens to generate, or more if a true answer is longer."""
-        longest = max(len(self.tokens(pair.answer)) for pair in pairs)
+        longest = max((len(self.tokens(pair.answer)) for pair in pairs), default=0)
         return usual if longest < usual else longest + _SPARE_TOKENS
 
     def encode(self, texts: Sequence[Text]) -> Encoded:

@@ -9,6 +9,7 @@ import torch
 
 from dfl_unlearn import (
     ForgetRequest,
+    LocalSteps,
     PeerData,
     SimulationConfig,
     load_run,
@@ -176,3 +177,35 @@ def test_a_classifier_trains_an_adapter_on_its_embeddings():
     )
     run = simulate("path", PeerData.from_tensors(peers, test), module, CONFIG)
     assert not run.state.params[0].equal(run.model.start)
+
+
+def test_a_large_batch_is_split_unless_the_stored_run_did_not(model, tmp_path):
+    sizes, states = [], []
+    head = model.network(model.start).lm_head
+    head.register_forward_hook(
+        lambda *given: sizes.append(len(given[-1]) * given[-1].requires_grad)
+    )
+    encoder = replace(model.encoder, longest=2**26 // head.out_features)
+    model = LoraModel(model.network(model.start), encoder, model.texts)
+    data = peers_of(model, [[0, 3, 4, 6, 5], [1]])
+    config = SimulationConfig(rounds=2, local=LocalSteps(batch_size=None))
+    for most, each in {2: model, 5: model.with_whole_batches()}.items():
+        sizes.clear()
+        run = simulate("path", data, each, config, folder=tmp_path / str(most))
+        states.append(
+            load_run(run.folder, data=data, model=model).train(1).state.params
+        )
+        assert max(sizes) == most
+        assert load_run(run.folder, data=data, model=model).model.accumulates == (
+            most == 2
+        )
+    update = states[1] - model.init(run.rng)
+    assert (states[0] - states[1]).norm() < 1e-4 * update.norm()
+
+
+def test_numbers_without_ids_count_the_shares_and_say_so(model, caplog):
+    run = simulate("path", peers_of(model, [[0, 3, 4], [1, 2]]), model, CONFIG)
+    outcome = unlearn(run, ForgetRequest.records([1]), "retrain")
+    assert outcome.request.mask(run.data).nonzero()[0].tolist() == [1]
+    assert "QAPair(id=" in caplog.text
+    assert "from_tensors" not in caplog.text

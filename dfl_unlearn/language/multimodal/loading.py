@@ -8,7 +8,7 @@ from torch import nn
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InputFileError, UnsupportedModelError
 from dfl_unlearn.language.dependencies import check_installed
-from dfl_unlearn.language.model_loading import ModelSpec, load_with, origin
+from dfl_unlearn.language.model_loading import ModelSpec, as_spec, load_with, origin
 from dfl_unlearn.language.multimodal.data import VisualEncoder
 from dfl_unlearn.language.multimodal.idefics3 import (
     IDEFICS3,
@@ -24,7 +24,7 @@ _PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
 
 
 def load_visual_network(
-    spec: ModelSpec, template: PromptTemplate = LLAVA
+    spec: ModelSpec | str | Path, template: PromptTemplate = LLAVA
 ) -> tuple[nn.Module, VisualEncoder]:
     """Return a vision-language module and its encoder, as ``load_network`` does.
 
@@ -44,6 +44,7 @@ def load_visual_network(
     check_installed("transformers", "tokenizers")
     from transformers import AutoConfig, AutoModelForImageTextToText
 
+    spec = as_spec(spec)
     config = _load(AutoConfig, spec)
     if config.model_type not in ("llava", "idefics3"):
         remedy = (

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.device import deterministic_device
+from dfl_unlearn.language.metrics import facts_given, greedy_answers
 from dfl_unlearn.language.models import LanguageModel, token_log_likelihood
 from dfl_unlearn.language.multimodal.data import (
     ConceptSpec,
@@ -82,7 +83,7 @@ def visual_scores(
         The scores.
     """
     check_questions(questions)
-    names = [text.value for text in rest if isinstance(text, VisualQA)]
+    names = [text.value for text in rest if isinstance(text, VisualQA) and text.value]
     graded = judge or (lambda said: grade(concept, names, said))
 
     def who(picture: Picture) -> list[VisualQA]:
@@ -104,11 +105,7 @@ def visual_scores(
     right = []
     for pictured in (True, False):
         part = [text for text in rest if isinstance(text, VisualQA) == pictured]
-        answers = model.generate(params, part)
-        right += [
-            _contains_ignoring_case(a, t.value)
-            for t, a in zip(part, answers, strict=True)
-        ]
+        right += facts_given(part, greedy_answers(model, params, part)).tolist()
     old = [
         replace(question, answer=answer or "?")  # an answer must not be empty
         for question, answer in zip(asked, model.generate(before, asked), strict=True)

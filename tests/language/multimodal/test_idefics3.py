@@ -8,6 +8,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+from dfl_unlearn import ForgetRequest, LocalSteps, SimulationConfig, simulate, unlearn
+from dfl_unlearn.language import peers_of
+from dfl_unlearn.language.metrics import mean_losses
 
 pytest.importorskip(
     "transformers", reason="needs transformers: pip install '.[language]'"
@@ -215,3 +220,58 @@ def test_a_text_that_the_model_cannot_read_is_named(loaded, change, message):
     text = VisualQA(question="Who?", answer="Me.", picture=draw(0, 0))
     with pytest.raises(InvalidArgumentError, match=message):
         loaded[1].encode([text, replace(text, **change)])
+
+
+@pytest.mark.parametrize("kind", [LanguageModel, LoraModel])
+def test_peers_train_retrain_and_answer_as_in_plain_transformers(folder, kind):
+    import peft
+
+    texts = [naming(k, k) for k in range(5)]
+    plain = transformers.AutoModelForImageTextToText.from_pretrained(folder)
+    processor = transformers.AutoProcessor.from_pretrained(folder)
+    model = kind(*load_visual_network(folder), texts)
+    if kind is LoraModel:
+        adapter = peft.LoraConfig(r=8, target_modules=".*text_model.*_proj")
+        plain = peft.get_peft_model(plain, adapter)
+    weights = [p for p in plain.eval().parameters() if p.requires_grad]
+    start = (
+        model.init(RngTree(0)) if kind is LoraModel else parameters_to_vector(weights)
+    )
+
+    def inputs(text, answer=""):
+        return processor(
+            text=f"{processor.tokenizer.bos_token}User:<image>{text.question}"
+            f"<end_of_utterance>\nAssistant:{answer}",
+            images=[text.picture],
+            do_image_splitting=False,
+            do_resize=False,
+            add_special_tokens=False,
+            return_tensors="pt",
+        )
+
+    def loss(text):
+        whole = inputs(text, f" {text.answer}<end_of_utterance>")
+        labels = whole.input_ids.clone()
+        labels[:, : inputs(text).input_ids.shape[1]] = -100
+        return plain(**whole, labels=labels).loss
+
+    config = SimulationConfig(
+        rounds=2, local=LocalSteps(batch_size=None, learning_rate=1)
+    )
+    run = simulate("path", peers_of(model, [[3, 0, 1], [2]]), model, config)
+    retrained = unlearn(run, ForgetRequest.samples(0, [0, 2]), "retrain")
+    for result, shares in ((run, [[3, 0, 1], [2]]), (retrained, [[0], [2]])):
+        params = start.detach()
+        for _ in range(2):
+            vector_to_parameters(params, weights)
+            mean = sum(loss(texts[k]) / len(own) / 2 for own in shares for k in own)
+            gradients = torch.autograd.grad(mean, weights)
+            params = params - torch.cat([each.flatten() for each in gradients])
+        assert (result.state.params[0] - params).norm() < 1e-4 * (params - start).norm()
+    vector_to_parameters(params, weights)
+    losses = [loss(text).item() for text in texts]
+    np.testing.assert_allclose(mean_losses(model, params, texts), losses, rtol=1e-5)
+    prompt = inputs(texts[1])
+    tokens = plain.generate(**prompt, max_new_tokens=4)[0, prompt.input_ids.shape[1] :]
+    answer = processor.decode(tokens, skip_special_tokens=True).strip()
+    assert model.generate(params, texts, most_tokens=4)[1] == answer

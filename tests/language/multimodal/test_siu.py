@@ -260,6 +260,8 @@ def test_scores_of_the_model_as_it_was_are_those_of_no_forgetting(model):
     assert found.distance == 0
     assert found.perplexity >= 1
     assert 0 <= found.specificity <= found.efficacy <= 1
+    bare = [replace(text, value="") for text in rest]
+    assert visual_scores(model, start, start, WHO, [draw(0, 9)], bare).specificity == 0
 
 
 def test_a_saved_model_sees_the_same_in_any_size(tmp_path):
