@@ -81,6 +81,7 @@ _TOPICS = {
         "Outcome": "dfl_unlearn.unlearning.contracts",
         "RecoveryCurve": "dfl_unlearn.unlearning.recovery_curve",
         "Certificate": "dfl_unlearn.accounting.certificate",
+        "PrivacyBudget": "dfl_unlearn.accounting.ledger.budget",
         "second_opinion": "dfl_unlearn.accounting.bounds.prv_crosscheck",
         "pairwise_epsilon": "dfl_unlearn.tracing.pairwise_privacy",
     },
@@ -239,6 +240,7 @@ __all__ = [  # noqa: RUF022
     "Outcome",
     "RecoveryCurve",
     "Certificate",
+    "PrivacyBudget",
     "second_opinion",
     "pairwise_epsilon",
     # Protocols
@@ -323,6 +325,7 @@ __all__ = [  # noqa: RUF022
 if TYPE_CHECKING:
     from dfl_unlearn.accounting.bounds.prv_crosscheck import second_opinion
     from dfl_unlearn.accounting.certificate import Certificate
+    from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
     from dfl_unlearn.data.backdoor_trigger import Trigger
     from dfl_unlearn.data.extractors.interface import FeatureOptions
     from dfl_unlearn.data.forget import ForgetRequest

@@ -109,6 +109,8 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
         )
     else:
         print_even_if_quiet(wrap_indented(outcome.certificate.to_text(), text_width()))
+    if privacy := outcome.privacy:
+        print_even_if_quiet(f"privacy of each retained sample: {privacy}")
 
 
 def print_forgotten(outcome: "Outcome") -> None:
@@ -157,6 +159,7 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
         "certificate": None
         if certificate is None
         else json.loads(certificate.to_json()),
+        **({"privacy": privacy._asdict()} if (privacy := outcome.privacy) else {}),
         "status": outcome.status,
         "pending": {str(i): outcome.residual_influence[i][0] for i in outcome.pending},
         "notes": [*outcome.notes, *([note] if note else [])],

@@ -415,10 +415,15 @@ class SimulationConfig:
         if self.faults:
             check_trainer_supports_faults(self.faults, self)
 
+    def calibrated(self) -> "SimulationConfig":
+        """Return the settings with a target epsilon replaced by its noise."""
+        calibrate = getattr(self.trainer, "calibrate_noise", None)
+        return self if calibrate is None else calibrate(self)
+
     @property
     def private(self) -> PrivateSteps | None:
         """The trainer's differential-privacy settings; None if it is not private."""
-        found: PrivateSteps | None = getattr(self.trainer, "private", None)
+        found: PrivateSteps | None = getattr(self.calibrated().trainer, "private", None)
         return found
 
     @property

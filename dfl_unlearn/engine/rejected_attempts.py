@@ -76,9 +76,20 @@ class Refusals:
         found._planned = frozenset(attempts)
         return found
 
-    def note(self, rows: NDArray[np.int64], attempt: str) -> None:
-        """Log that an attempt was rejected."""
-        self._add(frozenset(rows.tolist()), attempt)
+    def note(
+        self,
+        rows: NDArray[np.int64],
+        attempt: str,
+        *,
+        stored: NDArray[np.int64] | None = None,
+    ) -> None:
+        """Log that an attempt was rejected; ``stored`` limits the rows in the file."""
+        if stored is None or len(stored) == len(rows):
+            self._add(frozenset(rows.tolist()), attempt)
+            return
+        self._noted.append((frozenset(rows.tolist()), attempt))
+        if len(stored):
+            self._add(frozenset(stored.tolist()), attempt)
 
     def conditions(self, rows: NDArray[np.int64]) -> list[Assumption]:
         """Return ``[ASKED_AGAIN]`` if an attempt on any of ``rows`` was rejected."""

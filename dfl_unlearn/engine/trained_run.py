@@ -64,6 +64,7 @@ from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
 )
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.run_events import EVENTS, TRAINS, RunEvent, current_certificates
+from dfl_unlearn.engine.sample_privacy import SamplePrivacy, sample_privacy
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
 from dfl_unlearn.engine.state import PeerState
@@ -184,9 +185,15 @@ class TrainedRun:
     joins: tuple[Join, ...] = ()
 
     def __post_init__(self) -> None:
-        """Tell the ledger which private training its entries belong to."""
+        """Fix the noise of private training, and tell the ledger whose it is."""
         if self.config.private is not None:
+            object.__setattr__(self, "config", self.config.calibrated())
             _note_training_provenance(self)
+
+    @property
+    def privacy(self) -> SamplePrivacy | None:
+        """``epsilon`` and ``delta`` of each sample; None without private training."""
+        return sample_privacy(self.ledger, self.events, self.data, self.model)
 
     @property
     def score(self) -> Literal["accuracy", "mse", "loss", "metric"]:
@@ -253,7 +260,7 @@ class TrainedRun:
         topology, data = match_peer_names(as_topology(topology, n=data.n), data)
         data = float_labels_to_classes(model, data)
         model = as_model(model, data)
-        config = closed_form_if_ridge_head(config, model)
+        config = closed_form_if_ridge_head(config.calibrated(), model)
         if isinstance(states, str | Path):
             states = torch.from_numpy(read_arrays(states, names=("params",))["params"])
         listed = isinstance(states, list | tuple) and states
@@ -687,7 +694,9 @@ class TrainedRun:
     def save(self, path: str | Path) -> "TrainedRun":
         """Save the run to a run folder; see ``simulation.folder.run_io.save_run``."""
         from dfl_unlearn.simulation.folder.run_io import save_run
+        from dfl_unlearn.simulation.folder.stale_runs import check_destination
 
+        check_destination(self, path)
         return save_run(self, path)
 
     def erase(self, *, dry_run: bool = False) -> "Erasure":
@@ -696,8 +705,8 @@ class TrainedRun:
         This deletes checkpoints, references, trials, evidence, histories, reports and
         the extractor's feature cache, removes forgotten ids, labels and test samples,
         and writes ``erasure-receipt.txt``. It cannot be undone. Call it again if it is
-        interrupted, or if the folder has gained files. Afterwards, use ``load_run``:
-        this object still holds the old data.
+        interrupted, or if the folder has gained files. This object still holds the old
+        data; a call that writes to the folder reloads it first.
 
         Args:
             dry_run: Only list what would be erased.
@@ -819,8 +828,8 @@ def continuation_config(run: TrainedRun) -> SimulationConfig:
 def summarize_run(run: TrainedRun) -> dict[str, str]:
     """Return one line of sanitized text per part of a run, without running its model.
 
-    The keys are ``network``, ``data``, ``model`` and ``training``, plus ``faults``,
-    ``joined``, ``forgotten`` and ``folder`` where they apply.
+    The keys are ``network``, ``data``, ``model`` and ``training``, plus ``privacy``,
+    ``faults``, ``joined``, ``forgotten`` and ``folder`` where they apply.
     """
     network, data = run.topology, run.data
     links = "directed edges" if network.directed else "edges"
@@ -856,6 +865,10 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         facts["model"] += f", {len(run.model.replaced)} batch normalizations replaced"
     if part := describe_scored_test_samples(run):
         facts["training"] += f", {part}"
+    if (privacy := run.privacy) is not None:
+        facts["privacy"] = (
+            f"each {'retained ' * bool(run.carried_out)}sample: {privacy}"
+        )
     if "faults" in run.info:
         totals = run.info["faults"]["totals"].items()
         facts["faults"] = ", ".join(f"{name} {count}" for name, count in totals)

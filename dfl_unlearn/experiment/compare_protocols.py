@@ -43,6 +43,10 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.table_export import ExportableTable
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
+from dfl_unlearn.simulation.folder.stale_runs import (
+    check_destination,
+    reloaded_if_possible,
+)
 from dfl_unlearn.unlearning.arguments import (
     as_protocol_instance,
     as_request_list,
@@ -142,7 +146,8 @@ class ProtocolComparison(ExportableTable, ResultsView):
             ``delta``, ``scope`` and ``status``; NaN or "" where they do not apply.
             ``preparation-gradients``, ``preparation-bytes`` and
             ``preparation-simulated-seconds`` follow if a protocol needs precomputation,
-            which its other costs exclude. A graph request adds ``verdict``.
+            which its other costs exclude. A graph request adds ``verdict``, and a
+            private run ``retained-epsilon``.
         """
         import pandas as pd
 
@@ -151,6 +156,7 @@ class ProtocolComparison(ExportableTable, ResultsView):
             {"protocol": row.method}
             | {c.metric: row.scores.get(c.metric, math.nan) for c in side.columns}
             | _cost_and_certificate_columns(row)
+            | row.privacy_columns
             | ({"verdict": row.verdict} if row.verdict else {})
             for row in side.rows
         ]
@@ -217,6 +223,11 @@ class ProtocolComparison(ExportableTable, ResultsView):
         title = table.headline if headline else f"Forgetting {table.what}"
         return table.to_text_table(title, missing, metrics)
 
+    def _export(self, text: str, path: str | Path | None) -> str:
+        if path is not None:
+            check_destination(self.run, path)
+        return super()._export(text, path)
+
     def _crashed(self) -> list[str]:
         return [r.protocol for r in self.refusals if is_crash(r.error)]
 
@@ -269,7 +280,7 @@ def compare(
         >>> list(result.to_frame().index)
         ['before', 'retrained', 'newton-fisher']
     """
-    run = require_trained_run(run, request)
+    run = reloaded_if_possible(require_trained_run(run, request))
     asked, chosen = as_request_list(request), _resolve_protocols(protocols)
     if len(asked) != 1:
         raise InvalidArgumentError(

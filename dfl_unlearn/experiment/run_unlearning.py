@@ -8,6 +8,7 @@ experiment that was killed at any point is therefore continued by running it aga
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,12 +19,16 @@ from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import RefusedError
+from dfl_unlearn.errors import PrivacyBudgetExceededError, RefusedError
 from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, NETWORK, ResultsTable
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.tensorboard import TensorBoard
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.stale_runs import (
+    check_destination,
+    reloaded_after_erasure,
+)
 from dfl_unlearn.simulation.training_cache.retrained_references import (
     allowing_cached_references,
     retrained_reference,
@@ -113,7 +118,7 @@ def try_protocols_on_requests(
         known = load_outcomes(run)
     outcomes: list[Outcome] = []
     refusals: list[Refusal] = []
-    run = planned(run, protocols)
+    run = planned(reloaded_after_erasure(run, folder), protocols)
     occasion = new_cache_session_id() if index is None else index.occasion
     for request in requests:
         before = [o for o in known if o.request == request]
@@ -126,9 +131,10 @@ def try_protocols_on_requests(
         ):
             # It doubles as the reference. Stored outcomes keep the requested order.
             tell(f"request {request.request_id}: unlearning with retrain")
-            with showing_progress(execution.progress):
+            unaffordable = suppress(PrivacyBudgetExceededError)  # reported below
+            with showing_progress(execution.progress), unaffordable:
                 before = [unlearn(run, request, Retrain())]
-            retrained = before[0].reference
+                retrained = before[0].reference
         for protocol in protocols:
             name = label_of(protocol)
             kept = [o for o in before if same_protocol(o.protocol, protocol)]
@@ -187,6 +193,7 @@ def write_results(
         The report's path (``page``, by default ``report.html`` in the folder), or None.
     """
     with folder.locked():
+        check_destination(run, folder.root)
         _append_missing_rows(folder, run, tables, refusals)
     if tables:
         rows = [row for each in tables for row in each.rows]

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from inspect import getclosurevars, isfunction, signature
+from inspect import signature
 from typing import Any, Literal, cast, get_args
 
 import torch
@@ -22,6 +22,7 @@ from dfl_unlearn.errors import (
     InvalidTypeError,
     UnsupportedModelError,
 )
+from dfl_unlearn.models.captured_values import captured_arrays
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
 
 Loss = Callable[[Tensor, Tensor], Tensor]
@@ -145,16 +146,8 @@ class CustomLoss:
 
     @property
     def captured(self) -> dict[str, object]:
-        """A function's outer variables and defaults, or an object's attributes."""
-        loss = self._loss.func if isinstance(self._loss, partial) else self._loss
-        if not isfunction(loss):
-            return dict(getattr(getattr(loss, "__self__", loss), "__dict__", {}))
-        defaults = {name: p.default for name, p in signature(loss).parameters.items()}
-        try:
-            outer = getclosurevars(loss)
-        except ValueError:  # a variable of the enclosing function is unbound
-            return defaults
-        return {**outer.globals, **outer.nonlocals, **defaults}
+        """The arrays that the loss function or object reaches, by their paths."""
+        return captured_arrays(self._loss)
 
     @property
     def of_numbers(self) -> bool:

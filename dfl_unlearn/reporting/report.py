@@ -62,6 +62,8 @@ def write_report(
     """
     path = Path(path)
     view = as_view(source)
+    if isinstance(view, ResultsView):
+        view = view.for_writing(path)
     page = report_page(view, folder=path.parent, also=also)
     outcomes = view.outcomes if isinstance(view, ResultsView) else ()
     with writing(path):

@@ -38,6 +38,7 @@ def training_result_lines(trained: TrainedRun) -> list[str]:
         f"{trained.rising_score} {last.mean():.4f} "
         f"(worst peer {last.min():.4f})",
         *([f"         {part}"] if part else []),
+        *([f"         each sample: {trained.privacy}"] if trained.privacy else []),
         *([f"         {events}"] if (events := describe_events(trained)) else []),
     ]
 

@@ -54,6 +54,10 @@ from dfl_unlearn.simulation.folder.run_io import (
     read_manifest_and_state,
     read_run,
 )
+from dfl_unlearn.simulation.folder.stale_runs import (
+    check_destination,
+    reloaded_after_erasure,
+)
 from dfl_unlearn.simulation.folder.topology_and_history import append_round_metrics
 from dfl_unlearn.simulation.resuming import extend_in_folder
 from dfl_unlearn.topology.graph import Topology
@@ -77,6 +81,7 @@ def train_further(
     validate.of_type(Iterable, why="e.g. a list", callbacks=callbacks)
     if rounds == 0:
         return run
+    run = reloaded_after_erasure(run, run.folder)
     check_trains_further(run.config)
     config = bind_topology_schedule(with_fixed_lr_schedule(run.config), run.topology)
     config = replace(config, rounds=run.state.round + int(rounds))
@@ -113,6 +118,7 @@ def join_peer(
     origin: Index | None = None,
 ) -> TrainedRun:
     """Add a peer to a run; see ``TrainedRun.join`` and ``Identities``."""
+    run = reloaded_after_erasure(run, run.folder)
     topology = topology_after_join(run.topology, run.config, neighbors, name)
     batch = encode_samples(run.data, samples)
     known = Identities(origin, joining_ids(run.data, samples, ids, len(batch)))
@@ -259,6 +265,7 @@ def _current_manifest(folder: RunFolder, run: TrainedRun) -> Mapping[str, Any]:
             f"{folder.root}: must hold a finished run, got an interrupted one; "
             f"complete it with resume({str(folder.root)!r})"
         )
+    check_destination(run, folder.root)  # another process may have erased it just now
     folder.remove_leftovers()
     manifest, state = read_manifest_and_state(folder)
     stored = state.round, state_digest(state), len(manifest.get("carried_out", ()))

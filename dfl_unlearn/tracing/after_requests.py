@@ -21,7 +21,8 @@ def inexactly_unlearned_peers(run: TrainedRun) -> set[int]:
     for past, event, claim in zip(
         run.carried_out, events, run.certificates, strict=True
     ):
-        if claim is None or claim.status != "exact":
+        # A stored certificate may lack the condition on the loss.
+        if claim is None or claim.status != "exact" or run.model.loss_condition:
             owners.update(past.rows)
         elif event.protocol in _FROM_SCRATCH:  # without the earlier forget sets, too
             owners.clear()

@@ -77,7 +77,8 @@ def proven_bound(run: TrainedRun, request: ForgetRequest) -> ProvenBound:
     if failed := next(_against_all_rounds(run, request), ""):
         return ProvenBound("none", failed)
     assumed = ["a request that was fixed in advance"] if request.adaptive else []
-    for each in run.conditions(request, steps=False):
+    conditions = *run.conditions(request, steps=False), run.model.loss_condition
+    for each in filter(None, conditions):
         if each.state == "violated" or each.source == "estimated":
             return ProvenBound("none", f"the assumption {each.name!r} does not hold")
         if each.state == "unknown" or each.source == "assumed":

@@ -12,6 +12,7 @@ import numpy as np
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
 
 _PLACE = "influence/peer-{}.{}.safetensors"
@@ -37,6 +38,7 @@ def save_influence(run: TrainedRun, trace: InfluenceTrace) -> Path:
     if trace.vectors is not None:
         arrays["vectors"] = trace.vectors
     with folder.locked():
+        check_destination(run, folder.root)
         return folder.write_tensors(_PLACE.format(trace.source, trace.mode), arrays)
 
 

@@ -33,6 +33,11 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.simulation.folder.stale_runs import (
+    reloaded_after_erasure,
+    reloaded_if_possible,
+    unerased_rows,
+)
 from dfl_unlearn.simulation.training_cache.retrained_references import (
     allowing_cached_references,
     retrain_cached,
@@ -70,6 +75,7 @@ from dfl_unlearn.unlearning.declared_reads import (
     charge_older_state_read,
     charge_samples_read,
     visible_to,
+    warn_if_privacy_ends,
 )
 from dfl_unlearn.unlearning.empty_request import empty_request_outcome, held_out_outcome
 from dfl_unlearn.unlearning.pairwise_privacy_note import with_pairwise_exposure
@@ -185,6 +191,7 @@ def unlearn(
     validate.of_type(bool, coalesce=coalesce, keep_checkpoints=keep_checkpoints)
     if screening is not None:
         validate.of_type(Screening, screening=screening)
+    run = reloaded_after_erasure(run, folder) if folder else reloaded_if_possible(run)
     labels = run.topology.labels
     warned = warn_of_ambiguities(asked, labels, run.data)
     requests = _unique_requests([one.numbered(labels) for one in asked], run)
@@ -314,9 +321,14 @@ class _UnlearningAttempt:
                 return self.store(add_accuracy_loss_note(outcome, recorder))
             except ResidualExceedsCapError as error:
                 if error.evidence:  # the rejection depended on the forget set
-                    rows = self.request.affected_rows(self.run.data)
-                    self.run.refusals.note(rows, protocol_settings_json(self.protocol))
+                    self._note_refusal()
                 raise
+
+    def _note_refusal(self) -> None:
+        run, attempt = self.run, protocol_settings_json(self.protocol)
+        rows, file = self.request.affected_rows(run.data), run.refusals.path
+        stored = rows if file is None else unerased_rows(run, rows, file.parent)
+        run.refusals.note(rows, attempt, stored=stored)
 
     @contextmanager
     def _assign_id_and_lock_folder(
@@ -384,8 +396,13 @@ class _UnlearningAttempt:
         self, ledger: PrivacyLedger, recorder: RecoveryRecorder
     ) -> Outcome:
         """Run the protocol; add its recovery curve if the data have classes."""
+        run, planned = self.run, request_event(self.run, self.protocol)
+        if planned.reads is not None:
+            warn_if_privacy_ends(run.ledger, planned)
         with observing_rounds(recorder):
             outcome = self.run_protocol(ledger)
+        if planned.reads is None:  # only now is it known what the protocol reads
+            warn_if_privacy_ends(run.ledger, replace(planned, reads=outcome.reads))
         used = personalized_params(outcome.state.params, outcome.personal)
         with limited_threads(self.run.config.threads):
             curve = recorder.curve(replace(outcome.state, params=used))
@@ -525,9 +542,12 @@ def carried_out_again(
 def _add_common_certificate_notes(
     certificate: Certificate | None, run: TrainedRun, request: ForgetRequest
 ) -> Certificate | None:
-    """Add the protocol-independent notes to a certificate."""
+    """Add the protocol-independent conditions and notes to a certificate."""
     if certificate is None:
         return None
+    captured = run.model.loss_condition
+    if captured is not None and captured not in certificate.assumptions:
+        certificate = with_condition(certificate, captured)
     notes = list(certificate.notes)
     if request.coalesced and not request.is_records:
         notes.append(

@@ -32,6 +32,11 @@ from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.preprocessed_module import with_preprocessing
 from dfl_unlearn.engine.run_events import RunEvent, Source
+from dfl_unlearn.engine.sample_privacy import (
+    SamplePrivacy,
+    format_epsilon,
+    sample_privacy,
+)
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import (
     HELD_OUT,
@@ -43,6 +48,7 @@ from dfl_unlearn.models.held_data import with_cleared_tests_forgotten
 from dfl_unlearn.models.standalone_module import standalone_module
 from dfl_unlearn.registry import JoinedRegistry, Registry
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
     requests_with_seeded_noise,
@@ -171,6 +177,15 @@ class Outcome:
         return scaled_like(self.run.data, self.data) is not self.run.data
 
     @property
+    def privacy(self) -> SamplePrivacy | None:
+        """``TrainedRun.privacy`` of the retained samples after the request."""
+        run = self.run
+        if run.privacy is None or self.request.is_nothing:
+            return run.privacy
+        events = *run.events, request_event(run, self.protocol, self.reads)
+        return sample_privacy(self.ledger, events, run.data, run.model)
+
+    @property
     def protocol_name(self) -> str:
         """The registered name of the protocol or baseline."""
         return unlearners.name_of(self.protocol)
@@ -218,6 +233,7 @@ class Outcome:
                 noise, which anyone who knows the seed can subtract, or may contain such
                 noise from an earlier release in the ledger.
         """
+        check_destination(self.run, path)
         claim = self.certificate
         carried = [*requests_with_seeded_noise(self.ledger)]
         if claim is not None and claim.noise_std > 0:
@@ -478,8 +494,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
 
     Returns:
         ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
-        ``records`` and ``held out``, which name ids, ``status``, the test metric
-        (on a subset if need be), ``preparation`` and ``notes``.
+        ``records`` and ``held out``, which name ids, ``privacy``, ``status``, the test
+        metric (on a subset if need be), ``preparation`` and ``notes``.
     """
     run, request = outcome.run, outcome.request
     settings = format_settings(outcome.protocol)
@@ -493,6 +509,9 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
         else f"{outcome.label} {settings}".rstrip(),
         "certificate": format_certificate_status(outcome.certificate),
     }
+    if (before := run.privacy) is not None:
+        earlier = f"ε was {format_epsilon(before.epsilon)}"
+        facts["privacy"] = f"each retained sample: {outcome.privacy}; {earlier}"
     if outcome.status != "complete":
         facts["status"] = outcome.status.replace("_", " ")
         if outcome.pending:

@@ -6,6 +6,7 @@ everything, and is taken to have read it, unless it reads only through its
 ``ProtocolContext``; see ``WatchedRun``.
 """
 
+import logging
 from dataclasses import replace
 from typing import Any
 
@@ -20,6 +21,7 @@ from dfl_unlearn.engine.personal_state import (
     without_curvature_statistics,
 )
 from dfl_unlearn.engine.run_events import RunEvent, Source, later_events
+from dfl_unlearn.engine.sample_privacy import KEEP_PRIVACY
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.privacy_spending import has_private_account
@@ -113,14 +115,23 @@ def charge_samples_read(
             if event.reads is not None
             else "does not declare what it reads"
         )
-        remedy = (
-            "use dp-gossip, noisy-fine-tune, or retrain with coupled=False and "
-            "seed_offset=1"
-        )
+        remedy = f"use one of {KEEP_PRIVACY}"
         if event.reads is None:
             remedy += "; or declare its reads, e.g. reads = {'models', 'rounds'}"
         record_release_without_noise(
             ledger, request_id, EVERYONE, f"{event.protocol} {cause}", remedy
+        )
+
+
+def warn_if_privacy_ends(ledger: PrivacyLedger, event: RunEvent) -> None:
+    """Warn if ``charge_samples_read`` makes the epsilon of this ledger infinite."""
+    if event.may_read("samples") and has_private_account(ledger):
+        logging.getLogger(__name__).warning(
+            "%s %s samples without the noise of private training, which makes the ε "
+            "of every retained sample infinite; %s keep it finite",
+            event.protocol,
+            "may read" if event.reads is None else "reads",
+            KEEP_PRIVACY,
         )
 
 

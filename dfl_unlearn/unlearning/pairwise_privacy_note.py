@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from dfl_unlearn.engine.training.privacy_spending import has_private_account
 from dfl_unlearn.tracing.pairwise_privacy import DELTA, PairwiseLoss
 from dfl_unlearn.unlearning.contracts import Outcome
 
@@ -24,6 +25,8 @@ def with_pairwise_exposure(outcome: Outcome) -> Outcome:
         return outcome
     if outcome.request.is_held_out:  # the bound is about training samples
         return outcome
+    if outcome.run.carried_out and has_private_account(outcome.run.ledger):
+        return outcome  # the bound between peers is proven for a first request only
     delta = certificate.delta or certificate.nominal_delta or 0.0
     loss = PairwiseLoss.of(
         outcome.run,

@@ -151,6 +151,10 @@ class Checker:
     def _private_ledger(self, sequence, step):
         """Check that a retained sample moves the models by clipped steps alone."""
         run = step.run
+        if run.privacy and run.privacy.epsilon != run.ledger.epsilon(
+            "*", "public", 1e-5
+        ):
+            yield "the summary and the ledger disagree"
         if not 0 < run.ledger.epsilon("*", "public", 1e-5) < math.inf:
             return
         trainers = (step.first.config.trainer, run.config.trainer)
@@ -179,6 +183,8 @@ def named_reference(outcome):
     claim, run, protocol = outcome.certificate, outcome.run, outcome.protocol
     if not getattr(getattr(protocol, "method", protocol), "coupled", True):
         return None
+    if run.config.private is not None and outcome.protocol_name == "retrain":
+        return None  # it has noise of its own, as with coupled=False
     retraining = claim.reference.startswith(("retraining", "a network trained"))
     if not retraining and claim.reference not in (NEVER_HAD, EMPTY_POSITIONS):
         return None

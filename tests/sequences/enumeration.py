@@ -12,7 +12,7 @@ Every request is first tried alone. The accepted ones are combined as follows:
 
 from itertools import product
 
-from sequences.events import STEPS, requests
+from sequences.events import STALE_COMMIT, STEPS, requests
 
 TURNS = 9
 """A behaviour meets every ninth partner, and the next ones in the next setting."""
@@ -60,4 +60,5 @@ def sequences(checker, turn, alone=None):
             pairs += [(each, name), (name, each)]
         if leaves_something(steps[each]) and each.kind == "samples":
             triples += [(each, name, each) for name in STEPS]
+            triples.append((each, each, STALE_COMMIT))
     return list(dict.fromkeys([*pairs, *triples]))

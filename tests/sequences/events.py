@@ -214,6 +214,28 @@ def erase(step, place):
     return load_run(run.folder, data=run.data, model=run.model)
 
 
+def train_stale(step, place):
+    """Train the object that was erased; the folder must not tell it from a new one."""
+    run = stored(step.run, place) if step.outcome is None else commit(step, place)
+    run.erase()
+    fresh, stale = stored(run, place).train(1), run.train(1)
+    assert (stale.digest, stale.events) == (fresh.digest, fresh.events)
+    assert stale.state.slots.keys() == fresh.state.slots.keys()
+    assert len(stale.data.test) == len(fresh.data.test)
+    return stale
+
+
+def commit_stale(step, place):
+    """Commit a trial that was made before the earlier requests were erased."""
+    if step.outcome is None:
+        raise RefusedError("there is no outcome to commit")
+    outcome = replace(step.outcome, run=stored(step.outcome.run, place))
+    outcome.run.erase()
+    run = commit_outcome(outcome)
+    assert run.events[-2].kind == "erasure"
+    return run
+
+
 def change_rate(step, place):
     config = step.run.config
     local = replace(config.local, learning_rate=config.local.learning_rate / 4)
@@ -230,6 +252,7 @@ def change_privacy(step, place):
 
 
 RESTORE = "restore the first models"
+STALE_COMMIT = "erase, and commit the old trial"
 STEPS = {
     "train": lambda step, place: own_copy(step.run, place).train(2),
     "join": lambda step, place: own_copy(step.run, place).join(newcomer(step.run), [0]),
@@ -241,6 +264,8 @@ STEPS = {
     "commit": commit,
     "commit with checkpoints": lambda step, place: commit(step, place, keep=True),
     "erase": erase,
+    "erase, and train the old object": train_stale,
+    STALE_COMMIT: commit_stale,
     "reload": reload,
 }
 """The events other than requests; a departure is a kind of request."""

@@ -44,7 +44,8 @@ class LedgerRow:
         epsilon: Total epsilon at ``delta``.
         delta: The delta at which epsilon is reported.
         remaining: Epsilon left at the budget's delta, or None without a limit.
-        status: Certificate status of the last release seen, or "".
+        status: Certificate status of the last release seen, or ""; ``heuristic`` if
+            epsilon is infinite.
         pre_request: Messages from the owner that the observer received before any
             request, which have no epsilon; None if they were not counted.
         shared: Whether several members of a colluding set saw the same release, which
@@ -304,6 +305,7 @@ def _rows_for_request(
         peers = observer_peers(one)
         several = peers if len(peers) > 1 else ()
         apart = sum(len(entries_seen_by(entries, f"peer:{peer}")) for peer in several)
+        status = seen[one][-1].status if seen[one] else ""
         rows.append(
             replace(
                 blank,
@@ -311,7 +313,7 @@ def _rows_for_request(
                 releases=len(seen[one]),
                 epsilon=epsilon,
                 remaining=None if most is None else max(0.0, most - spent),
-                status=seen[one][-1].status if seen[one] else "",
+                status="heuristic" if status and math.isinf(epsilon) else status,
                 pre_request=None
                 if sent is None
                 else sum(sent.get(peer, 0) for peer in peers),

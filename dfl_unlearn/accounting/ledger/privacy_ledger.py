@@ -735,12 +735,15 @@ class PrivacyLedger:
                 before = total_epsilon(
                     entries_seen_by(after[:-1], one), delta, order=self.filter_order
                 )
-                spent = round_up(before, 4)
+                spent, remedy = round_up(before, 4), "retrain instead"
+                if new.owner == EVERYONE:  # retraining would spend even more
+                    remedy = "train for fewer rounds"
+                    remedy += ", serve requests with dp-gossip" * bool(spent)
                 raise PrivacyBudgetExceededError(
                     f"request {new.request_id} needs ε={round_up(total, 4):g} in total "
                     f"at δ={delta:g} for owner {new.owner} and observer {one[:80]}, "
-                    f"budget {cap:g} (spent {spent:g}). Nothing was sent; retrain "
-                    "instead, or start a run with a larger budget"
+                    f"budget {cap:g} (spent {spent:g}). Nothing was sent; {remedy}, "
+                    "or start a run with a larger budget"
                 )
 
     def _settle_reservations(

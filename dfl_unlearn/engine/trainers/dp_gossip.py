@@ -29,10 +29,16 @@ References:
     sampled Gaussian mechanism.
 """
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import ClassVar
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.calibrate import noise_multiplier_for
+from dfl_unlearn.accounting.gaussian import gaussian_noise_std
+from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, trainers
 from dfl_unlearn.engine.trainers.interface import (
     ChunkWork,
@@ -55,10 +61,14 @@ class DpGossip:
         rate: Poisson sampling rate, in (0, 1].
         form: ``atc`` mixes after the step; ``cta`` adds the step to the mixed
             parameters.
+        epsilon: The target for all planned rounds, instead of ``noise_multiplier``. The
+            run's settings hold the calibrated noise, which further rounds keep.
+        delta: The delta of the target and of the ledger. None is that of the
+            ``PrivacyBudget``, by default 1e-5.
 
     Example:
         >>> from dfl_unlearn import DpGossip, SimulationConfig
-        >>> trainer = DpGossip(clip_norm=1.0, noise_multiplier=2.0, rate=0.05)
+        >>> trainer = DpGossip(epsilon=3, delta=1e-5, rate=0.05)
         >>> config = SimulationConfig(rounds=50, trainer=trainer)
     """
 
@@ -66,6 +76,8 @@ class DpGossip:
     noise_multiplier: float = 1.0
     rate: float = 0.1
     form: Form = "atc"
+    epsilon: float | None = None
+    delta: float | None = None
 
     slots: ClassVar[tuple[str, ...]] = ()
     mixed: ClassVar[tuple[str, ...]] = ("params",)
@@ -83,10 +95,41 @@ class DpGossip:
             rate=self.rate, above=0, at_most=1, error=InvalidPrivacyParameterError
         )
         validate.one_of(("atc", "cta"), form=self.form)
+        wrong = InvalidPrivacyParameterError
+        if self.delta is not None:
+            validate.number(delta=self.delta, above=0, below=1, error=wrong)
+        if self.epsilon is not None:
+            validate.number(epsilon=self.epsilon, above=0, error=wrong)
+        if self.epsilon is not None and self.noise_multiplier != 1:
+            raise wrong(
+                f"noise_multiplier: must be left out with epsilon={self.epsilon:g}, "
+                f"got {self.noise_multiplier:g}; give only one of them"
+            )
+
+    def calibrate_noise(self, config: SimulationConfig) -> SimulationConfig:
+        """Return the settings with the noise and the budget that the target implies.
+
+        Raises:
+            InvalidPrivacyParameterError: If the budget states another delta.
+        """
+        if self.epsilon is None and self.delta is None:
+            return config
+        budget, noise = config.privacy_budget, self.noise_multiplier
+        delta = self.delta or budget.delta_max
+        if delta != budget.delta_max and budget != PrivacyBudget():
+            raise InvalidPrivacyParameterError(
+                f"trainer.delta: must be the budget's delta_max, {budget.delta_max:g}, "
+                f"got {delta:g}; give both the same value"
+            )
+        if self.epsilon is not None:
+            noise = _noise_for(self.epsilon, delta, self.rate, config.rounds)
+        trainer = replace(self, noise_multiplier=noise, epsilon=None, delta=None)
+        budget = replace(budget, delta_max=delta)
+        return replace(config, trainer=trainer, privacy_budget=budget)
 
     @property
     def private(self) -> PrivateSteps:
-        """The parameters of the DP-SGD step."""
+        """The parameters of the DP-SGD step; with a target, read ``config.private``."""
         return PrivateSteps(
             clip_norm=self.clip_norm,
             noise_multiplier=self.noise_multiplier,
@@ -102,6 +145,7 @@ class DpGossip:
         Raises:
             InvalidArgumentError: If a setting is incompatible with this trainer.
         """
+        self.calibrate_noise(config)
         local, plain = config.local, LocalSteps()
         steps = f"epochs={local.epochs:g}" if local.epochs else f"steps={local.steps}"
         for name, value, differs, remedy in (
@@ -160,3 +204,13 @@ class DpGossip:
         report = work.dp_sgd_step(t, local)
         new["params"].add_(local.sub_(old["params"]))
         return report
+
+
+@lru_cache(maxsize=1024)
+def _noise_for(epsilon: float, delta: float, rate: float, rounds: int) -> float:
+    """Return the least noise multiplier of five digits that the ledger accepts."""
+    if rate == 1:  # T full batches are one Gaussian release of sensitivity sqrt(T)
+        least = gaussian_noise_std(epsilon, delta, math.sqrt(rounds))
+    else:
+        least = noise_multiplier_for(epsilon, delta, rate, rounds)
+    return round_up(least * (1 + 1e-7), 5)  # the ledger rounds epsilon up

@@ -104,8 +104,9 @@ class TrainingPlan:
     joins: tuple[Join, ...] = ()
 
     def __post_init__(self) -> None:
-        """Restrict the record."""
-        object.__setattr__(self, "config", with_storable_record_parts(self.config))
+        """Fix the noise for the planned rounds, and restrict the record."""
+        config = with_storable_record_parts(self.config.calibrated())
+        object.__setattr__(self, "config", config)
 
     @cached_property
     def kernel_config(self) -> SimulationConfig:

@@ -6,6 +6,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.audits.result import AuditResult, AuditTest
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
@@ -19,6 +20,7 @@ _FILES: dict[AuditTest, str] = {
 def save_audit(outcome: Outcome, audit: AuditResult) -> Path:
     """Write an audit atomically, replacing an earlier one of the same test."""
     folder, place = _outcome_location(outcome)
+    check_destination(outcome.run, folder.root)
     return folder.write_text(
         f"{place}/{_FILES[audit.test]}", audit.to_json(), private=True
     )

@@ -109,7 +109,10 @@ def plot(
     from dfl_unlearn.reporting.plots.paper import user_axes_adapter
     from dfl_unlearn.reporting.plots.paper.figure import filled
     from dfl_unlearn.reporting.plots.paper.size_and_font import FigureSpec
-    from dfl_unlearn.reporting.plots.resolve_arguments import resolve_drawing_function
+    from dfl_unlearn.reporting.plots.resolve_arguments import (
+        resolve_drawing_function,
+        runs_of,
+    )
 
     sheet = FigureSpec.of(size, font=font, font_size=font_size, title=title)
     given = None if ax is None else user_axes_adapter.as_axes_list(ax)
@@ -130,7 +133,9 @@ def plot(
     )
     if given:
         return user_axes_adapter.filled_axes(fill, given, title)
-    return filled(fill, sheet)
+    figure = filled(fill, sheet)
+    figure.runs = runs_of(source)
+    return figure
 
 
 def save_figure(figure: "Figure", path: str | Path) -> Path:
@@ -178,6 +183,7 @@ def save_figures(
         ['accuracy.png']
     """
     from dfl_unlearn.reporting.plots.paper.figure import render
+    from dfl_unlearn.reporting.results.run_view import ResultsView
 
     if isinstance(names, str) and names != "all":
         raise InvalidArgumentError(
@@ -187,6 +193,8 @@ def save_figures(
     for format in formats:
         validate.one_of(FORMATS, format=format)
     folder = Path(folder)
+    if isinstance(view, ResultsView):
+        view = view.for_writing(folder)
     with writing(folder):
         folder.mkdir(parents=True, exist_ok=True)
 

@@ -127,6 +127,8 @@ def animate(
             "source: must be a single run, got the sweep "
             f"{validate.safe_repr(view.name)}; give the folder of one of its cases"
         )
+    if isinstance(view, ResultsView):
+        view = view.for_writing(path)
     if protocol is not None or metric is not None:
         labels = view.labels if isinstance(view, ResultsView) else ()
         if not isinstance(view, ResultsView) or len(labels) != 1:

@@ -260,7 +260,7 @@ class _TablePainter:
         free = self.width - len(columns) * (least + self._gap) - 0.01
         most = max(free, 0.2 * self.width) if self.narrow else 0.24 * self.width
         names = [_wrapped(row.method, most, self._size) for row in rows]
-        claims = [_wrapped(row.guarantee, most, self._small) for row in rows]
+        claims = [_wrapped(row.both_guarantees, most, self._small) for row in rows]
         left = max(text_width(name, self._size) for name in names)
         right = max(text_width(claim, self._small) for claim in (*claims, "guarantee"))
         left, end = (

@@ -55,6 +55,15 @@ def as_view(source: Any) -> ResultsView | SweepView | AppView:
     return source if isinstance(source, SweepView | AppView) else ResultsView.of(source)
 
 
+def runs_of(source: Any) -> list[TrainedRun]:
+    """Return the runs in memory that a source shows."""
+    if isinstance(source, Mapping):
+        source = list(source.values())
+    parts = source if isinstance(source, list | tuple) else [source]
+    runs = (getattr(part, "run", part) for part in parts)
+    return [run for run in runs if isinstance(run, TrainedRun)]
+
+
 def as_influence_view(
     source: Any,
     peer: int | str | None,

@@ -45,7 +45,10 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
 )
 from dfl_unlearn.reporting.results.seed_summaries import Cell, aggregate_seeds
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
+    CLAIMS,
+    largest_retained_epsilon,
+)
 from dfl_unlearn.reporting.results.sweep_table_export import frame_to_csv
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.results.table_export import ExportableTable
@@ -119,6 +122,7 @@ class BenchmarkTable(ExportableTable):
             ``reason``. A metric that is not finite in some runs, such as
             ``rounds-to-recover``, also has the number of others in ``<name>-count``.
             ``best`` has the metrics in which the row is best or tied, joined by spaces.
+            Private runs add ``retained-epsilon``.
         """
         import pandas as pd
 
@@ -135,6 +139,7 @@ class BenchmarkTable(ExportableTable):
                 record |= {f"{name}-count": cell.count} if name in partial else {}
             epsilon = math.nan if row.epsilon is None else row.epsilon
             record |= {"claim": row.claim, "epsilon": epsilon, "runs": row.runs}
+            record |= row.privacy_columns
             records.append(record | {"reason": row.reason, "best": " ".join(best)})
         return pd.DataFrame(records)
 
@@ -295,7 +300,13 @@ def _method_row(method: str, trials: Sequence[Trial]) -> Row:
     epsilon = max(known) if claim in CLAIMED and len(known) == len(bounds) else None
     states = (trial.record.get("status", "complete") for trial in done)
     guarantee = format_guarantee(claim, epsilon, states)
-    return replace(row, claim=claim, epsilon=epsilon, guarantee=guarantee)
+    return replace(
+        row,
+        claim=claim,
+        epsilon=epsilon,
+        guarantee=guarantee,
+        retained_epsilon=largest_retained_epsilon(attempts),
+    )
 
 
 def _named_metrics(view: SweepView) -> Iterator[str]:

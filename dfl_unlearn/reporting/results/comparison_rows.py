@@ -11,6 +11,7 @@ from functools import cached_property
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import format_bytes, format_count, round_up
+from dfl_unlearn.engine.sample_privacy import format_epsilon
 from dfl_unlearn.evaluation.metrics import direction_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.peer_answers import MOST_RETAINED
@@ -42,6 +43,11 @@ REFERENCES: Mapping[World, str] = {"before": "before", "reference": "retrained"}
 VERDICT = (
     "the owner's model against retrained networks: forgotten (like them), partial, "
     "residual (as before), diverged (like neither) or inconclusive"
+)
+RETAINED_EPSILON = "retained ε"
+_PRIVACY = (
+    "differential privacy of each retained sample (inf is none); the guarantee "
+    "concerns the forget set"
 )
 _ABBREVIATIONS = {"rr-du": "randomized-restart decentralized unlearning (RR-DU)"}
 _EXPONENTS = {"k": 3, "M": 6, "G": 9, "T": 12}
@@ -239,6 +245,7 @@ class Row:
         reason: Why results are missing, or "".
         outcome: The protocol's outcome, in a comparison of one run.
         verdict: The graph verifier's label for that outcome, or "".
+        retained_epsilon: The largest of ``Outcome.privacy``, for private runs.
     """
 
     method: str
@@ -251,6 +258,21 @@ class Row:
     reason: str = ""
     outcome: Outcome | None = None
     verdict: str = ""
+    retained_epsilon: float | None = None
+
+    @property
+    def privacy_columns(self) -> dict[str, float]:
+        """What the row of a private run adds to a data frame."""
+        epsilon = self.retained_epsilon
+        return {} if epsilon is None else {"retained-epsilon": epsilon}
+
+    @property
+    def both_guarantees(self) -> str:
+        """``guarantee``, followed by the retained samples' epsilon if there is one."""
+        if self.retained_epsilon is None:
+            return self.guarantee
+        retained = f"{RETAINED_EPSILON} = {format_epsilon(self.retained_epsilon)}"
+        return "; ".join(filter(None, (self.guarantee, retained)))
 
     @cached_property
     def scores(self) -> dict[str, float]:
@@ -351,11 +373,13 @@ def protocol_dependence_note(
     )
 
 
-def row_legend(rows: Iterable[Row]) -> dict[str, str]:
+def row_legend(rows: Sequence[Row]) -> dict[str, str]:
     """Return legend entries for abbreviations and the row that is the reference."""
     methods = [row.method for row in rows if row.runs]
     names = [method.partition(" ")[0] for method in methods]
     terms = {name: text for name, text in _ABBREVIATIONS.items() if name in names}
+    if any(row.privacy_columns for row in rows):
+        terms[RETAINED_EPSILON] = _PRIVACY
     if NOISE_FLOOR in methods:
         terms["noise floor"] = "differs from the reference only by its seed"
     for name in ("retrained", "retrain", "fast-retrain"):
@@ -405,6 +429,7 @@ def text_table(
         validate.one_of(tuple(measured), metrics=name)
     columns = [measured[name] for name in chosen]
     verified = any(row.verdict for row in rows)
+    private = any(row.privacy_columns for row in rows)
 
     def cells(row: Row, retrained: Scores) -> list[str]:
         name = row.method if row.world == "after" else f"({row.method})"
@@ -417,6 +442,7 @@ def text_table(
             name,
             *(texts[column] for column in columns),
             *[row.verdict] * verified,
+            *[format_epsilon(row.retained_epsilon)] * private,
             row.guarantee,
         ]
 
@@ -435,7 +461,13 @@ def text_table(
         caption += " (k/n): only k of n runs have a value."
     titles = (c.title + " (%)" * (c.unit == "fraction") for c in columns)
     return TextTable(
-        head=["", *titles, *["verdict"] * verified, "guarantee"],
+        head=[
+            "",
+            *titles,
+            *["verdict"] * verified,
+            *[RETAINED_EPSILON] * private,
+            "guarantee",
+        ],
         sections=[(title, lines(section)) for title, section in sections],
         caption=caption,
         legend=legend | row_legend(rows),

@@ -230,6 +230,8 @@ def _build_table(
         dependent |= differing
         if shared or world == "before":
             reference_rows.append(_row(name, world, shared))
+    if privacy := run.privacy:
+        reference_rows[0] = replace(reference_rows[0], retained_epsilon=privacy.epsilon)
     what = describe_request(request, run.topology.labels, run.data)
     if request.kind in ("peer", "class") and not request.is_nothing:
         count = request.size(run.data)
@@ -280,6 +282,7 @@ def _protocol_row(name: str, outcome: Outcome, scores: Mapping[str, float]) -> R
         epsilon=epsilon,
         guarantee=format_guarantee(claim, epsilon, [outcome.status]),
         outcome=outcome,
+        retained_epsilon=privacy.epsilon if (privacy := outcome.privacy) else None,
     )
 
 
@@ -296,6 +299,9 @@ def _table_notes(
                 f"counted in its row: {gradients} gradients, {sent}, {seconds} of "
                 "simulated time."
             )
+    if privacy := run.privacy:
+        caveat = privacy.caveat and f", and {privacy.caveat}"
+        yield f"The retained ε holds at δ = {privacy.delta:g}{caveat}."
     if sign := view.convergence_warning or _describe_beating_baselines(
         run, reference_rows, tried
     ):
@@ -344,6 +350,8 @@ def _describe_beating_baselines(
     """Name a protocol that clearly beats the original and retrained model, or ""."""
     if len(reference_rows) < 2:
         return ""  # the forget set may have harmed the model
+    if run.config.private is not None:
+        return ""  # other noise, or none, explains a gain
 
     def score(row: Row) -> float:
         value = row.scores.get(f"test-{run.score}", math.nan)

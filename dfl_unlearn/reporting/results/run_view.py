@@ -1,8 +1,9 @@
 """Read-only view of one trained run and its unlearning outcomes."""
 
 from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core import validate
@@ -25,6 +26,11 @@ from dfl_unlearn.reporting.results.setting_labels import (
     differing_keys,
     flatten_settings,
     format_settings,
+)
+from dfl_unlearn.simulation.folder.stale_runs import (
+    check_destination,
+    erased_folder_above,
+    reloaded_after_erasure,
 )
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.after_requests import inexactly_unlearned_peers
@@ -84,6 +90,18 @@ class ResultsView:
                 f"tables: must be one per outcome, got {len(self.given)} for "
                 f"{len(self.outcomes)} outcomes; give evaluate(outcome) of each"
             )
+
+    def for_writing(self, path: str | Path) -> "ResultsView":
+        """Return the view that may be written to a path without undoing an erasure.
+
+        Raises:
+            RefusedError: If the path is in the run's folder, and these outcomes or
+                models are from before its erasure.
+        """
+        for outcome in self.outcomes:
+            check_destination(outcome.run, path)
+        run = reloaded_after_erasure(self.run, erased_folder_above(self.run, path))
+        return self if run is self.run else replace(self, run=run)
 
     @classmethod
     def of(

@@ -22,6 +22,7 @@ LARGEST = ("epsilon-spent",)
 
 _LINE = ("protocol", "request", "world", "set", "metric", "unit")
 _SAME = ("case", "protocol", "request", "set", "metric", "unit", "peer")
+_RETAINED = "retained_epsilon"
 VALUES = (
     "claim",
     "nominal_epsilon",
@@ -125,6 +126,8 @@ def summarize_over_seeds(
     after = lines["world"] == "after"
     lines["claim"] = lines["claim"].where(after, "")
     lines["nominal_epsilon"] = lines["nominal_epsilon"].where(after)
+    lines[_RETAINED] = lines[_RETAINED].where(after)
+    private = [_RETAINED] * bool(lines[_RETAINED].notna().any())
     told = "infinite in " + lines["infinite"].astype(str)
     told = told + " of " + lines["rows"].astype(str) + " seeds"
     told = told.where(lines["infinite"] > 0, "")
@@ -132,7 +135,7 @@ def summarize_over_seeds(
     lines["asked"] = lines["point"].map(pd.Series(point_numbers).value_counts())
     front = points.loc[lines["point"]].reset_index(drop=True)
     texts = lines.astype(dict.fromkeys((*_LINE, "how", "note", "claim"), "str"))
-    return front.join(texts[[*_LINE, *VALUES]])
+    return front.join(texts[[*_LINE, *VALUES, *private]])
 
 
 def _add_reference_gap(rows: "pd.DataFrame") -> "pd.DataFrame":
@@ -186,8 +189,11 @@ def _weakest_guarantee(
     key = ["case", "protocol", "request"]
     told = network[key].astype("str").merge(claims, on=key, how="left")
     ranks = told["claim"].map(rank).fillna(0).to_numpy()
-    groups = network.assign(rank=ranks, epsilon=told["epsilon"].to_numpy()).groupby(
-        by, sort=False, observed=True
-    )
+    bounds = {name: told[name].to_numpy() for name in ("epsilon", _RETAINED)}
+    groups = network.assign(rank=ranks, **bounds).groupby(by, sort=False, observed=True)
     least = groups["rank"].min().map(lambda k: CLAIMS[int(k) - 1] if k else "")
-    return pd.DataFrame({"claim": least, "nominal_epsilon": groups["epsilon"].max()})
+    largest = {
+        "nominal_epsilon": groups["epsilon"].max(),
+        _RETAINED: groups[_RETAINED].max(),
+    }
+    return pd.DataFrame({"claim": least, **largest})

@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from itertools import product
@@ -10,6 +11,9 @@ from typing import Any
 from dfl_unlearn._core.files.atomic_write import from_json, to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
+from dfl_unlearn.engine.run_events import RunEvent
+from dfl_unlearn.engine.sample_privacy import sample_epsilon
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.reporting.results.setting_labels import (
     differing_keys,
@@ -18,8 +22,10 @@ from dfl_unlearn.reporting.results.setting_labels import (
 )
 from dfl_unlearn.reporting.results.sweep_cases import Case, is_of_first_release
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import LEDGER
 from dfl_unlearn.unlearning.contracts import label_of
 from dfl_unlearn.unlearning.protocol_json import is_retired, protocol_of
+from dfl_unlearn.unlearning.support import support_of
 
 _log = logging.getLogger(__name__)
 
@@ -44,6 +50,8 @@ class Attempt:
     the distinguishing settings (or a number) added if a case uses it several times.
     ``release`` is 1 or 2 for those of version 0.1.0 (see ``RELEASE``), and 3 for all
     later ones. ``algorithm`` names what ran, if that is not the present default.
+    A private case has the ``retained_epsilon`` after the request, and the
+    ``training_epsilon`` that was its target, if any.
     """
 
     name: str
@@ -52,6 +60,8 @@ class Attempt:
     certificate: Certificate | None
     release: int = 3
     algorithm: str = ""
+    retained_epsilon: float | None = None
+    training_epsilon: float | None = None
 
     @property
     def claim(self) -> str:
@@ -84,6 +94,8 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
         forms = [*config.get("unlearning", ()), *(form for _, _, form, _ in found)]
         names = _protocol_names(forms, case.point)
         claims = {at: _read_certificate(folder, at) for at in releases}
+        trainer = config.get("training", {}).get("trainer", {})
+        target = trainer.get("epsilon") if trainer.get("use") == "dp-gossip" else None
         return tuple(
             Attempt(
                 name=names[to_json("", form)],
@@ -92,9 +104,33 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
                 certificate=claims[at],
                 release=releases[at],
                 algorithm=_algorithm(form, releases[at], claims[at]),
+                retained_epsilon=_retained_epsilon(folder, at, form),
+                training_epsilon=target,
             )
             for _, at, form, request in found
         )
+
+
+def _retained_epsilon(
+    folder: RunFolder, at: str, form: Mapping[str, Any]
+) -> float | None:
+    """Return ``Outcome.privacy.epsilon`` of a stored attempt, without its data."""
+    file = folder.path(f"{at}/{LEDGER}")
+    if not file.is_file() or b"train-noise" not in file.read_bytes():
+        return None
+    budget = folder.read_json("manifest.json")["training"]["privacy_budget"]
+    ledger = PrivacyLedger.load(file, PrivacyBudget(**budget))
+    declared = None
+    with suppress(DflUnlearnError):  # from a plugin that is not imported
+        declared = support_of(protocol_of(form)).reads
+    event = RunEvent(kind="request", round=0, reads=declared or frozenset())
+    return sample_epsilon(ledger, [event])
+
+
+def largest_retained_epsilon(attempts: Sequence[Attempt]) -> float | None:
+    """Return the retained samples' worst epsilon; None without private training."""
+    epsilons = (attempt.retained_epsilon for attempt in attempts)
+    return max((x for x in epsilons if x is not None), default=None)
 
 
 def _algorithm(form: Mapping[str, Any], release: int, claim: Certificate | None) -> str:

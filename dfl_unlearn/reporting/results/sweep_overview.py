@@ -6,7 +6,8 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.terminal_text import wrap_lines
 from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.reporting.results.comparison_rows import Column
+from dfl_unlearn.engine.sample_privacy import format_epsilon
+from dfl_unlearn.reporting.results.comparison_rows import RETAINED_EPSILON, Column
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import sweep_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
@@ -32,6 +33,10 @@ class SweepOverview:
         sweep = SweepLines(view)
         lines = sweep.utility
         self.rows = [_cells(sweep, line) for line in lines[:_MOST_ROWS]]
+        retained = [line.claim.retained_epsilon for line in lines]
+        if any(retained):
+            for row, epsilon in zip(self.rows, retained, strict=False):
+                row[RETAINED_EPSILON] = format_epsilon(epsilon)
         self.notes = sweep_notes(sweep)
         if hidden := len(lines) - len(self.rows):
             self.notes.append(f"summary() has {counted(hidden, 'more row')}.")

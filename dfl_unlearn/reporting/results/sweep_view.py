@@ -269,6 +269,8 @@ class SweepView:
           certificate, "" if unknown or if ``world`` is not ``after``
         - ``nominal_epsilon``: the largest epsilon of the certificates, guaranteed or
           not; for a heuristic one, the value that would hold under its assumptions
+        - ``retained_epsilon``, the last column and only with private training: the
+          largest epsilon of the retained samples after the request.
         - ``mean``: the mean. For ``epsilon-spent``, which is a bound, it is the maximum
           (``how`` is ``max``), and NaN unless every seed has a value
         - ``spread``: sample standard deviation; NaN for fewer than two seeds
@@ -394,13 +396,14 @@ class SweepView:
         import pandas as pd
 
         found = [
-            (case, a.name, a.request, a.claim, a.epsilon)
+            (case, a.name, a.request, a.claim, a.epsilon, a.retained_epsilon)
             for case, attempts in self.attempts.items()
             for a in attempts
         ]
         texts = ["case", "protocol", "request", "claim"]
-        frame = pd.DataFrame(found, columns=[*texts, "epsilon"])
-        return frame.astype({**dict.fromkeys(texts, "str"), "epsilon": "float64"})
+        numbers = dict.fromkeys(("epsilon", "retained_epsilon"), "float64")
+        frame = pd.DataFrame(found, columns=[*texts, *numbers])
+        return frame.astype(dict.fromkeys(texts, "str") | numbers)
 
 
 def _column_to_list(column: "pd.Series[Any]") -> list[Any]:

@@ -107,7 +107,7 @@ class FastRetrain(SupportAttributes):
             raise UnsupportedRequestError(
                 "run: must be trained without differential privacy for fast-retrain, "
                 f"which adds no noise, got {type(config.trainer).__name__}; use "
-                "retrain with coupled=False and seed_offset=1"
+                "retrain"
             )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:

@@ -32,7 +32,7 @@ class Retrain(SupportAttributes):
 
     Attributes:
         coupled: Whether all randomness (initial parameters, batch order) is reused, so
-            that only the data differs. Rejected for a privately trained run, because an
+            that only the data differs. A private run reuses none in either case: an
             observer of both runs would see their difference without noise.
         seed_offset: Added to the run's seed if not ``coupled``; then >= 1. Private
             retraining also gets random streams of its own for every request.
@@ -75,7 +75,6 @@ class Retrain(SupportAttributes):
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject retraining that could reuse the noise of private rounds."""
-        self.check_training(run.config)
         repeated = any(event.protocol == "retrain" for event in run.events)
         if repeated and run.config.private is not None and not run.keyed:
             raise UnsupportedRequestError(
@@ -85,22 +84,14 @@ class Retrain(SupportAttributes):
             )
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Reject coupled retraining, if it would reuse private training's noise."""
-        if self.coupled and config.private is not None:
-            raise UnsupportedRequestError(
-                "coupled: must be False for a run trained with dp-gossip or another "
-                "private trainer, got True; reusing the noise gives no privacy "
-                "against an observer of both runs: set coupled=False and "
-                "seed_offset=1"
-            )
+        """Accept every training."""
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after training without the forget set."""
         peers = ProtocolContext(self, run, request, rng)
         data = announce_retraining(run, request, peers.transport).data.without(request)
-        retrained, gradients = retrain_and_log(
-            peers.run, data, self.seed_offset, peers.transport
-        )
+        offset = self.seed_offset or int(run.config.private is not None)
+        retrained, gradients = retrain_and_log(peers.run, data, offset, peers.transport)
         peers.state = retrained.state
         peers.count(rounds=run.config.rounds, sample_gradients=gradients)
         return peers.outcome(

@@ -42,6 +42,7 @@ from dfl_unlearn.simulation.folder.run_io import (
     request_from_dict,
     request_to_dict,
 )
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 from dfl_unlearn.simulation.training_cache.retrained_references import write_reference
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_3,
@@ -88,6 +89,7 @@ class OutcomeFolder:
 
         Finished attempts are never overwritten.
         """
+        check_destination(run, folder.root)
         wanted = _attempt_identity(protocol, run, request)
         base = f"outcomes/{request.request_id}.{wanted['protocol']['use']}"
         rel, number = base, 1

@@ -62,6 +62,7 @@ from dfl_unlearn.simulation.folder.retained_data import (
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import read_manifest, read_run
+from dfl_unlearn.simulation.folder.stale_runs import committed_count
 from dfl_unlearn.unlearning.storage.erased_names import ErasedNames
 from dfl_unlearn.unlearning.storage.erasure_receipt import (
     foreign_file_line,
@@ -145,7 +146,7 @@ def erase_run(run: TrainedRun, *, dry_run: bool = False) -> Erasure:
     folder = RunFolder(run.folder)
     with folder.locked():
         run = read_run(folder, data=run.data, model=run.model)
-        if not _committed_requests(run):
+        if not committed_count(run):
             raise MissingInputError(
                 f"{folder.root}: must have a committed request to be erased, got none; "
                 "commit one with 'dfl-unlearn unlearn RUN ... --commit' or "
@@ -167,14 +168,10 @@ def erase_run(run: TrainedRun, *, dry_run: bool = False) -> Erasure:
     return plan
 
 
-def _committed_requests(run: TrainedRun) -> int:
-    return len(run.carried_out) + len(run.info.get(HELD_OUT, ()))
-
-
 def _was_erased(manifest: Mapping[str, Any], run: TrainedRun) -> bool:
     """Return whether an erasure that also removed names covers all requests."""
     complete = ERASED_STATE in manifest and ERASING not in manifest
-    return complete and manifest.get(ERASED) == _committed_requests(run)
+    return complete and manifest.get(ERASED) == committed_count(run)
 
 
 def _plan(folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun) -> Erasure:
@@ -266,7 +263,7 @@ def _erased_manifest(
     data = store_retained_entry(folder, manifest["data"], samples, held)
     data[RETAINED].pop(DEPARTED_TESTS, None)
     return {key: x for key, x in manifest.items() if key not in ("final", ERASING)} | {
-        ERASED: _committed_requests(run),
+        ERASED: committed_count(run),
         ERASED_STATE: manifest["state"],
         "data": ErasedNames(run.data).in_data_entry(data),
         **graph_entry(held),

@@ -93,6 +93,8 @@ def receipt_text(run: TrainedRun, name: str, day: str, foreign: Sequence[str]) -
         "Committed requests, and the guarantee for the models that remain:",
         *_request_lines(run),
     ]
+    if (privacy := run.privacy) is not None:
+        lines += ["", f"Privacy of each retained sample: {privacy}"]
     for title, items in {
         "Erased": [*_ERASED, *filter(erased.get, erased)],
         "Kept": [*_KEPT, *filter(kept.get, kept), *_statistics_lines(run)],

@@ -53,7 +53,14 @@ from dfl_unlearn.simulation.folder.run_io import (
     request_to_dict,
     stored_ledger_head,
 )
-from dfl_unlearn.unlearning.contracts import Cost, Outcome, OutcomeStatus
+from dfl_unlearn.simulation.folder.stale_runs import (
+    check_destination,
+    committed_count,
+    reloaded_after_erasure,
+    reloaded_if_possible,
+    stale_error,
+)
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, OutcomeStatus, request_event
 from dfl_unlearn.unlearning.protocol_json import protocol_of
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_from_json
@@ -77,7 +84,36 @@ def save_outcome(outcome: Outcome, folder: str | Path) -> Path:
     """
     run_folder = RunFolder(folder)
     with run_folder.locked():
-        return run_folder.path(_save(outcome, run_folder))
+        return run_folder.path(_save(_after_erasure(outcome, folder), run_folder))
+
+
+def _after_erasure(outcome: Outcome, path: str | Path) -> Outcome:
+    """Move an outcome from before an erasure to the erased run, if it can be."""
+    old, run = outcome.run, reloaded_after_erasure(outcome.run, path)
+    if run is old:
+        return outcome
+    event = request_event(old, outcome.protocol, outcome.reads)
+    lost_record = old.record is not None and bool(old.carried_out)
+    lost_state = (
+        personal_digest(old.personal) != personal_digest(run.personal)
+        or old.state.slots.keys() != run.state.slots.keys()
+    )
+    if (
+        committed_count(old) != committed_count(run)
+        or (lost_record and event.may_read("training record"))
+        or (lost_state and event.may_read("unreleased state"))
+    ):
+        raise stale_error(path)
+    return replace(
+        outcome,
+        run=run,
+        ledger=outcome.ledger.fork(),  # the erasure has deleted any stored trial
+        reference=None,
+        recovery=None,
+        trace={},
+        info={},
+        notes=("its measurements are not stored, since they preceded an erasure",),
+    )
 
 
 def _save(outcome: Outcome, folder: RunFolder) -> str:
@@ -98,7 +134,7 @@ def load_outcomes(run: TrainedRun) -> list[Outcome]:
         raise MissingInputError(
             "run: must come from a run folder, got one in memory; use load_run(path)"
         )
-    folder = RunFolder(run.folder)
+    folder, run = RunFolder(run.folder), reloaded_if_possible(run)
     present = state_digest(run.state)
     with reraise_as_corruption(folder.path("manifest.json")):
         committed = read_manifest(folder).get(
@@ -166,12 +202,13 @@ def commit_outcome(
             "outcome: must be of a run with a folder, got one in memory; use "
             "outcome.as_run() there"
         )
+    folder = RunFolder(outcome.run.folder)
+    outcome = _after_erasure(outcome, folder.root)
     if outcome.request.is_nothing:
-        return _commit_held_out(outcome, RunFolder(outcome.run.folder))
+        return _commit_held_out(outcome, folder)
     applied = outcome.as_run()  # raises if a peer is still pending
     # A record is valid only for the topology and the inputs on which it was made.
     keeps_record = keep_checkpoints and not (outcome.request.leaves or outcome.rescaled)
-    folder = RunFolder(outcome.run.folder)
     with folder.locked():
         manifest, present = read_manifest_and_state(folder)
         _check_not_stale(folder, outcome, present, manifest)
@@ -277,6 +314,7 @@ def _check_not_stale(
     manifest: Mapping[str, Any],
 ) -> None:
     """Reject an attempt whose base state or history differs from the folder's."""
+    check_destination(outcome.run, folder.root)
     noted = stored_ledger_head(manifest)
     head = PrivacyLedger.load(folder.path(LEDGER), expected_head=noted).entries
     if (

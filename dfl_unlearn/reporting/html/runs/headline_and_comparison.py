@@ -6,10 +6,17 @@ from typing import Literal, NamedTuple
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.engine.sample_privacy import format_epsilon
 from dfl_unlearn.engine.trained_run import describe_events
 from dfl_unlearn.reporting.html import text_formatting
 from dfl_unlearn.reporting.html.runs.certificates import certificate_blocks
-from dfl_unlearn.reporting.results.comparison_rows import COSTS, Column, Row, row_legend
+from dfl_unlearn.reporting.results.comparison_rows import (
+    COSTS,
+    RETAINED_EPSILON,
+    Column,
+    Row,
+    row_legend,
+)
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.protocol_comparison import (
     ComparisonTable,
@@ -100,6 +107,7 @@ def _setup_line(view: ResultsView) -> Html:
         run.data.name,
         f"{kind} with {run.model.num_parameters:,} parameters",
         f"{run.config.rounds:,} round{'s' * (run.config.rounds != 1)}",
+        f"private training: {privacy}" if (privacy := run.privacy) else "",
     )
     return h.tag("p", " · ".join(filter(None, facts)), class_="soft small")
 
@@ -109,6 +117,7 @@ def _comparison_block(view: ResultsView, table: ComparisonTable) -> Html:
         table.headline.removeprefix(f"{_title(table)}: ")
     )
     head = ["model", *(c.title for c in (*table.columns, *COSTS))]
+    head += [RETAINED_EPSILON] * bool(table.rows[0].privacy_columns)
     rows = (_comparison_row_cells(table, row) for row in table.displayed_rows)
     notes = (*_departure_notes(view, table), *table.notes)
     return h.tag(
@@ -137,11 +146,13 @@ def _comparison_row_cells(table: ComparisonTable, row: Row) -> list[object]:
         for k, column in enumerate(table.columns)
     ]
     scores += [h.as_html(row.text(column)) for column in COSTS]
+    if table.rows[0].privacy_columns:
+        scores.append(h.as_html(format_epsilon(row.retained_epsilon)))
     if row.outcome is None:
         return [h.tag("span", row.method, class_="reference-row"), *scores, ""]
     rest = row.guarantee.removeprefix(CLAIM_WORDS[row.claim]).removeprefix(", ")
     return [
-        h.tag("span", row.method, data_claim=row.guarantee),  # shown on a narrow screen
+        h.tag("span", row.method, data_claim=row.both_guarantees),  # on a narrow screen
         *scores,
         h.join(
             text_formatting.certificate_status_badge(row.claim),

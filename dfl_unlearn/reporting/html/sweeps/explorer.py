@@ -170,7 +170,7 @@ def _explorer_data(
                 request,
                 claim.status,
                 format_guarantee(claim),
-                round_for_chart(claim.plottable_epsilon),
+                round_for_chart(claim.certificate_epsilon),
                 int(claim.holds),
             ]
             for (place, protocol, request), claim in zip(groups, claims, strict=True)

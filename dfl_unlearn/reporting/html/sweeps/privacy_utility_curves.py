@@ -83,8 +83,9 @@ def _panel_variant(
         aside = {"uid": f"curve{k}", "meta": {"aside": curve.aside if curve.x else 0}}
         data.append(_trace(curve, styles[curve.protocol]) | aside)
     exact = {"tickvals": panel.ticks, "ticktext": [f"{x:g}" for x in panel.ticks]}
+    whose = " of training" * panel.is_over_training
     layout = layout_with_legend_below(
-        xaxis=axis("epsilon (smaller is stronger)", type="log", domain=[0, 1]),
+        xaxis=axis(f"epsilon{whose} (smaller is stronger)", type="log", domain=[0, 1]),
         yaxis=axis(panel.metric.replace("-", " "), tickformat=ticks),
     )
     layout["xaxis"] |= exact if panel.ticks else {"dtick": "D2"}
@@ -113,7 +114,8 @@ def _trace(curve: SweepCurve, style: MethodStyle) -> Trace:
         "type": "scatter",
         "mode": "lines+markers" if curve.can_connect_points else "markers",
         "name": wrap_legend_name(
-            label_with_status(curve.name, status, nominal=bool(curve.x))
+            label_with_status(curve.name, status, nominal=curve.is_over_certificates)
+            + curve.privacy_remark
         ),
         "x": [*map(round_for_chart, curve.x)]
         or [escape_for_plotly(curve.name)] * len(curve.lines),

@@ -57,7 +57,11 @@ def describe_result(
     was swept. A protocol is called better only if it leads in every setting by more
     than the sum of both standard deviations over seeds.
     """
-    accuracies = [panel for panel in panels if panel.metric == "test-accuracy"]
+    accuracies = [
+        panel
+        for panel in panels
+        if panel.metric == "test-accuracy" and not panel.is_over_training
+    ]
     said = _describe_privacy(accuracies) or (_describe_what_varied(sweep),)
     return tuple(text for text in (*said, describe_correlations(networks)) if text)
 

@@ -23,6 +23,7 @@ from matplotlib.text import Text
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import make_folder, write_file
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.evaluation.tables.metric_table import escape_formula
 from dfl_unlearn.reporting.plots._style import STYLE, WIDTH
@@ -42,6 +43,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     text_width,
     wrap_to_width,
 )
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -79,6 +81,7 @@ class PaperFigure(Figure):
         super().__init__(layout=FittingLayout(), dpi=DPI)
         FigureCanvasAgg(self)
         self.sheet = sheet
+        self.runs: list[TrainedRun] = []  # whose erasure a saved file must not undo
         self.rows: Callable[[], Rows] | None = None
         if sheet.width:
             resize(self, sheet.width, 0.75 * min(sheet.width, NARROW))
@@ -149,6 +152,8 @@ def save_figure(figure: Figure, path: str | Path, *, dpi: int = 300) -> Path:
     validate.of_type((str, Path), path=path)
     validate.integer(dpi=dpi, at_least=30, at_most=1200)
     path = Path(path)
+    for run in figure.runs if isinstance(figure, PaperFigure) else ():
+        check_destination(run, path)
     format = cast(Format, path.suffix.lower()[1:])
     if format in FORMATS:
         data = render(figure, format, dpi)

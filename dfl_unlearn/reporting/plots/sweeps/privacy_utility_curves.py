@@ -69,7 +69,8 @@ def privacy_utility(
     per value, each with its own original and retrained accuracy. The values of the axis
     ``overlay``, e.g. ``topology``, share a panel instead: each has a colour, and the
     protocols keep their markers. With more than six such lines, each protocol has its
-    own panel. Notes say why a line is flat.
+    own panel. Notes say why a line is flat. If the sweep varies the target epsilon of
+    private training, that is the horizontal axis.
 
     Raises:
         InvalidArgumentError: If ``overlay`` is no axis, or has more than six values.
@@ -88,7 +89,7 @@ def privacy_utility(
         raise MissingInputError(
             "privacy-utility: needs outcomes with at least two values of epsilon, got "
             f"{max(len(p.epsilons) for p in measured)}; sweep over the epsilon of a "
-            "protocol"
+            "protocol or of private training"
         )
     curves = [curve for panel in panels for curve in panel.curves]
     groups, colours = [{"": panel} for panel in panels], {}
@@ -153,7 +154,7 @@ def _draw_panel(
         if colour:
             key = _copy_in_ink(key)
             key.set(**method_marker(replace(style, colour=INK), curve.claims[0]))
-        key.set_label(_legend_name(curve))
+        key.set_label(_legend_name(curve) + curve.privacy_remark)
         keys[f"{curve.name} {key.get_label()}"] = key
     for series in panel.reference_lines("reference"):
         (key,) = axes.plot(series.x, series.y, color=colour or INK, lw=1, zorder=1)
@@ -188,7 +189,7 @@ def _legend_name(curve: SweepCurve) -> str:
     if status in ("exact", "certified"):  # no caption explains the markers here
         return f"{name} ({status})"
     return label_with_status(
-        name if curve.x else f"{name}, no ε", status, nominal=bool(curve.x)
+        name if curve.x else f"{name}, no ε", status, nominal=curve.is_over_certificates
     )
 
 
@@ -214,7 +215,8 @@ def _label_axes(axes: Axes, panel: PrivacyPanel) -> None:
     if panel.ticks:
         axes.set_xticks(panel.ticks)
         axes.xaxis.set_minor_locator(NullLocator())
-    axes.set_xlabel("epsilon of the certificate")
+    whose = "training" if panel.is_over_training else "the certificate"
+    axes.set_xlabel(f"epsilon of {whose}")
     format_value_axis(axes, panel.metric, panel.unit)
     setting = "\n".join(
         escape_without_truncating(part) for part in panel.name.split(", ")

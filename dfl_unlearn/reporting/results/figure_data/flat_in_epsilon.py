@@ -1,5 +1,6 @@
 """Why a protocol's test score does not change with epsilon in a sweep."""
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
@@ -79,6 +80,10 @@ def _reason(points: Sequence[SummaryLine]) -> str:
     scale = 1.0 if is_accuracy else max(map(abs, scores))
     if max(scores) - min(scores) > _FLAT * scale:
         return ""
+    if points[0].claim.training_epsilon is not None:
+        if points[0].claim.retained_epsilon == math.inf:
+            return "it reads samples without noise, which ends their privacy"
+        return "private training scores alike in this range; try a wider one"
     if all(point.claim.status == "exact" for point in points):
         return "it is exact, so it has no ε"
     if epsilons == {None}:

@@ -26,7 +26,11 @@ from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
 from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
-from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS, NO_CLAIM
+from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
+    CLAIMS,
+    NO_CLAIM,
+    largest_retained_epsilon,
+)
 from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 
 if TYPE_CHECKING:
@@ -80,6 +84,8 @@ class CombinedGuarantee:
         scopes: All adversary scopes that occur.
         reasons: The distinct reasons why the status is not stronger.
         noise_std: The largest standard deviation of the noise.
+        retained_epsilon: The retained samples' largest, after private training.
+        training_epsilon: The target of private training, if the sweep varies it.
     """
 
     status: str
@@ -88,6 +94,8 @@ class CombinedGuarantee:
     scopes: tuple[str, ...]
     reasons: tuple[str, ...]
     noise_std: float = 0.0
+    retained_epsilon: float | None = None
+    training_epsilon: float | None = None
 
     @property
     def holds(self) -> bool:
@@ -96,7 +104,12 @@ class CombinedGuarantee:
 
     @property
     def plottable_epsilon(self) -> float | None:
-        """Its coordinate on an epsilon axis; None if absent, zero or infinite."""
+        """Its coordinate on an epsilon axis: training's if that is varied."""
+        return self.training_epsilon or self.certificate_epsilon
+
+    @property
+    def certificate_epsilon(self) -> float | None:
+        """The guaranteed or nominal epsilon; None if absent, zero or infinite."""
         found = self.epsilon if self.epsilon is not None else self.nominal
         return found if found is not None and 0 < found < math.inf else None
 
@@ -161,6 +174,17 @@ class SweepCurve:
         """One status per line; "" for the original and the retrained model."""
         after = self.world == "after"
         return [line.claim.status if after else "" for line in self.lines]
+
+    @property
+    def is_over_certificates(self) -> bool:
+        """Whether its coordinates, if they are epsilons, are those of certificates."""
+        return bool(self.x) and self.lines[0].claim.training_epsilon is None
+
+    @property
+    def privacy_remark(self) -> str:
+        """A suffix for legends if the protocol ended the privacy of training."""
+        ended = any(line.claim.retained_epsilon == math.inf for line in self.lines)
+        return ", retained ε = inf" * ended
 
     @property
     def can_connect_points(self) -> bool:
@@ -316,9 +340,11 @@ class SweepLines:
             for attempt in attempts:
                 group = (self.points_by_case[name], attempt.name, attempt.request)
                 groups.setdefault(group, []).append(attempt)
-        return {
-            group: _combine_guarantees(attempts) for group, attempts in groups.items()
-        }
+        claims = {group: _combine_guarantees(own) for group, own in groups.items()}
+        targets = {group: own[0].training_epsilon for group, own in groups.items()}
+        if len(set(targets.values())) == 1 or None in targets.values():
+            return claims  # one axis must not mix two kinds of epsilon
+        return {k: replace(x, training_epsilon=targets[k]) for k, x in claims.items()}
 
     def claim(self, group: Group) -> CombinedGuarantee:
         """Return the guarantee for a point, protocol and request."""
@@ -436,6 +462,7 @@ def _combine_guarantees(attempts: Sequence[Attempt]) -> CombinedGuarantee:
         scopes=tuple(dict.fromkeys(c.scope for c in certificates)),
         reasons=tuple(dict.fromkeys(r for c in certificates for r in c.reasons)),
         noise_std=max((c.noise_std for c in certificates), default=0.0),
+        retained_epsilon=largest_retained_epsilon(attempts),
     )
 
 

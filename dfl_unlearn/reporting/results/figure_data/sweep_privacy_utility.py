@@ -64,6 +64,11 @@ class PrivacyPanel:
         return sorted(own.union(self.shared_epsilons))
 
     @property
+    def is_over_training(self) -> bool:
+        """Whether its epsilons are the targets of private training."""
+        return self.curves[0].lines[0].claim.training_epsilon is not None
+
+    @property
     def ticks(self) -> list[float]:
         """The epsilons rounded to three digits; [] if too many for an axis."""
         ticks = sorted({float(f"{x:.3g}") for x in self.epsilons})
@@ -93,6 +98,8 @@ class PrivacyPanel:
             lines = [line for line in lines if world in line.worlds]
             means = [float(f"{line.worlds[world].mean:.6g}") for line in lines]
             x = [line.claim.plottable_epsilon for line in lines]
+            if self.is_over_training and lines:  # all protocols share each training
+                return [Series(words, *np.array([x, means]))]
             if len(set(means)) == 1:
                 levels.setdefault(means[0], []).append(name)
             elif lines and len(set(x) - {None}) == len(lines):

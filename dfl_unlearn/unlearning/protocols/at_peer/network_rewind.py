@@ -129,7 +129,7 @@ class RewindNetworkVariant(RequesterVariant):
             raise UnsupportedRequestError(
                 "reentry: must not be 'rewind_network' for a run that was trained "
                 "privately, got it; reusing the noise gives no privacy against an "
-                "observer of both runs: use retrain with coupled=False"
+                "observer of both runs: use retrain"
             )
         start, _ = _rewind_checkpoint(self.protocol, run)
         asked = _method_if_noisy(self.protocol)

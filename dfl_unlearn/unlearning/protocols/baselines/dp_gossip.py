@@ -13,6 +13,9 @@ public divisors: every peer divides by its sampling rate times the number of sam
 *stored*. ``dp-gossip`` does so on both datasets and in retraining, regardless of the
 request's ``normalization``.
 
+After earlier requests that read only private models and rounds, the group also has
+their samples, unless ``retrain`` has removed them, and all rounds of the ledger count.
+
 Losses, gradient norms and accuracies in the run folder are not noised: publish the
 models, not the folder. The retrained reference used for evaluation shares the run's
 noise, so the two together reveal their difference: never release both.

@@ -1,14 +1,18 @@
 """Group-privacy certificate for a forget set after differentially private training."""
 
+from collections import Counter
+
 import numpy as np
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.certificate import ADAPTIVE, Certificate, certify
 from dfl_unlearn.accounting.group_privacy import group_curve
+from dfl_unlearn.accounting.ledger.entries import EVERYONE
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import RdpCurve
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.run_events import TRAINS
+from dfl_unlearn.engine.trained_run import CarriedOut, TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     GroupPrivacyError,
@@ -21,11 +25,38 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
 )
 
 
+def since_retraining(run: TrainedRun) -> list[tuple[str, CarriedOut]]:
+    """Return the requests whose samples are still in the models, with the protocols."""
+    requests: list[tuple[str, CarriedOut]] = []
+    names = (event.protocol for event in run.events if event.kind == "request")
+    for name, past in zip(names, run.carried_out, strict=True):
+        requests = [] if name == "retrain" else [*requests, (name, past)]
+    return requests
+
+
+def group_sizes(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
+    """Return by owner how many samples the models have seen, but the reference not.
+
+    An earlier forget set was absent from some rounds. Counting it in all of them only
+    raises the bound.
+    """
+    sizes = Counter(forget_counts_by_owner(run, request))
+    for _, past in since_retraining(run):
+        sizes += Counter(past.rows)
+    return dict(sizes)
+
+
+def group_is_adaptive(run: TrainedRun, request: ForgetRequest) -> bool:
+    """Return whether any request of the group was stated to be adaptive."""
+    claims = filter(None, (past.certificate for _, past in since_retraining(run)))
+    return request.adaptive or any(ADAPTIVE in claim.reasons for claim in claims)
+
+
 def check_group_privacy_applies(run: TrainedRun, request: ForgetRequest) -> None:
     """Reject a non-private run and a request for all samples of a peer."""
     recorded_dp_mechanisms(run)
     left = run.data.without(request).retained
-    emptied = [i for i in request.peers if left[i] == 0]
+    emptied = [i for i in group_sizes(run, request) if left[i] == 0]
     if emptied:
         raise UnsupportedRequestError(
             "request: must leave every owner at least one sample for dp-gossip, got "
@@ -37,7 +68,7 @@ def check_group_privacy_applies(run: TrainedRun, request: ForgetRequest) -> None
 def group_rdp_curve(run: TrainedRun, request: ForgetRequest) -> RdpCurve:
     """Return the RDP curve of the forget set; peers add independent noise."""
     total = RdpCurve.zero(adjacency="add_remove")
-    for size in forget_counts_by_owner(run, request).values():
+    for size in group_sizes(run, request).values():
         for steps in recorded_dp_mechanisms(run):
             total = total + group_curve(steps, size)
     return total.to_adjacency("unlearn")
@@ -51,9 +82,9 @@ def finite_epsilon_or_raise(
     if not np.isfinite(epsilon):
         raise GroupPrivacyError(
             "request: must be small enough for the training noise, got "
-            f"{request.size(run.data)} samples, for which no finite epsilon is proven "
-            f"at delta={delta:g}; forget fewer, train with more noise or a smaller "
-            "sampling rate, or retrain"
+            f"{sum(group_sizes(run, request).values())} samples, for which no finite "
+            f"epsilon is proven at delta={delta:g}; forget fewer, train with more "
+            "noise or a smaller sampling rate, or retrain"
         )
     return epsilon
 
@@ -70,8 +101,14 @@ def group_privacy_certificate(
     curve = curve.restrict(
         [o for o, fits in zip(curve.orders, finite, strict=True) if fits]
     )
-    sizes = forget_counts_by_owner(run, request)
+    sizes = group_sizes(run, request)
     rounds = sum(steps.steps for steps in recorded_dp_mechanisms(run))
+    reference = "the same training on the retain set"
+    if run.carried_out:
+        reference = (
+            "the same training and earlier requests without all samples that were "
+            "forgotten since the models were last trained from scratch"
+        )
     return certify(
         method="dp-gossip",
         request_id=request.request_id,
@@ -102,14 +139,14 @@ def group_privacy_certificate(
             "noised; no peer observes them",
         ),
         notes=(
-            "the reference is the same training on the retain set, with every peer "
+            f"the reference is {reference}, with every peer "
             "dividing by its sampling rate times the number of samples it stored",
             "all training messages are covered, because they contain the noise",
             "epsilon is for an observer of all messages; pairwise_epsilon gives that "
             "of each peer",
             "epsilon reveals the size of the forget set: group_size is not hidden",
         ),
-        adaptive=request.adaptive,
+        adaptive=group_is_adaptive(run, request),
     )
 
 
@@ -126,26 +163,45 @@ def recorded_dp_mechanisms(run: TrainedRun) -> list[SampledGaussianMechanism]:
             "means without noise give no privacy: train with trainer=DpGossip() or "
             "use another protocol"
         )
-    if not run.only_trained:
+    if not (run.only_trained or _stayed_private(run)):
         raise SensitivityUnprovenError(
-            "run: must be unchanged since training, got a state that was imported or "
-            "changed by an earlier request; forget all samples in one request on the "
-            "trained run"
+            "run: must be the result of private rounds, got a state that was imported "
+            "or changed by an earlier request without their noise; use retrain"
         )
     mechanisms = training_mechanisms(run.ledger)
+    served = {past.request_id for past in run.carried_out}
+    entries = [  # what those requests released is post-processing of private models
+        entry
+        for entry in run.ledger.entries
+        if entry.owner == EVERYONE or entry.request_id not in served
+    ]
     same = [
         steps.steps
         for steps in mechanisms
         if (steps.rate, steps.noise_multiplier)
         == (trainer.rate, trainer.noise_multiplier)
     ]
-    if len(mechanisms) != len(run.ledger.entries) or sum(same) < rounds:
+    if len(mechanisms) != len(entries) or sum(same) < rounds:
         raise SensitivityUnprovenError(
             f"ledger: must hold the run's {rounds} private rounds and nothing "
             f"else, got {sum(same)} of them in {len(run.ledger.entries)} entries; it "
             "belongs to another run or to other releases"
         )
     return mechanisms
+
+
+def _stayed_private(run: TrainedRun) -> bool:
+    """Return whether requests or erasures followed, all reading only private values."""
+    kinds = {event.kind for event in run.events}
+    # Without the key of an attempt, a restart may have repeated the noise of training.
+    starts = [x for x in run.ledger.entries if (x.round, x.key) == (0, "")]
+    return (
+        not kinds.isdisjoint({"request", "erasure"})
+        and not run.imported
+        and run.keyed
+        and len(starts) == 1
+        and all(x.reads is not None and x.reads <= TRAINS for x in run.events)
+    )
 
 
 def dp_training_assumptions(trainer: DpGossip, rounds: int) -> list[Assumption]:

@@ -33,16 +33,16 @@ from dfl_unlearn.errors import (
     SensitivityUnprovenError,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.shared_assumptions import (
-    forget_counts_by_owner,
-)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines, label_of
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
 from dfl_unlearn.unlearning.protocols.baselines.dp_gossip_certificate import (
     check_group_privacy_applies,
     dp_training_assumptions,
+    group_is_adaptive,
     group_rdp_curve,
+    group_sizes,
+    since_retraining,
 )
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
@@ -152,7 +152,7 @@ class LangevinBound:
                 f"a learning rate of at most {0.999 * largest:.4g}",
             )
         contraction = math.nextafter(1 - rate * decay, 1.0)
-        stored, gone = run.data.sizes, forget_counts_by_owner(run, request)
+        stored, gone = run.data.sizes, group_sizes(run, request)
         step, trained = rate * trainer.clip_norm, run.state.round
         push = step * math.hypot(*(m / stored[i] for i, m in gone.items()))
         least = step / int(stored.max())
@@ -195,7 +195,7 @@ def _certificate(
 ) -> Certificate:
     trainer, bound = run.config.trainer, LangevinBound.of(run, request, rounds)
     assert isinstance(trainer, DpGossip)
-    gone = forget_counts_by_owner(run, request)
+    gone = group_sizes(run, request)
     of_messages = group_rdp_curve(run, request).to_epsilon(delta).epsilon
     inside = "the peers and the server do" if run.topology.server else "every peer does"
     return certify(
@@ -246,7 +246,7 @@ def _certificate(
             "the ledger",
             "epsilon reveals the size of the forget set: group_size is not hidden",
         ),
-        adaptive=request.adaptive,
+        adaptive=group_is_adaptive(run, request),
     )
 
 
@@ -260,7 +260,9 @@ def _check_identical_noisy_rounds(run: TrainedRun, trainer: DpGossip) -> None:
         )
     sums = np.concatenate([abs(weights).sum(axis=axis) for axis in (0, 1)])
     other = why_dsgd_theory_fails(run, despite=("noise",))
+    between = {name for name, _ in since_retraining(run)} - {"dp-gossip", "langevin"}
     for wrong, got, needed in (
+        (bool(between), "the steps of another protocol", "dp-gossip alone"),
         (not run.model.convex, "a model that is not convex", "linearized(...)"),
         (trainer.rate != 1, f"trainer.rate={trainer.rate:g}", "rate=1"),
         (trainer.form != "atc", f"trainer.form={trainer.form!r}", "form='atc'"),

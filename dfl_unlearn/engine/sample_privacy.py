@@ -1,0 +1,82 @@
+"""The differential privacy of every sample of a private run, and how it is shown.
+
+It is the ledger's account ``*``, against an observer of all messages. A certificate
+concerns the forget set instead, and can hold although this epsilon is infinite.
+"""
+
+import math
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.run_events import RunEvent
+from dfl_unlearn.models.flat import FlatModel
+
+KEEP_PRIVACY = "dp-gossip, langevin, retrain, fine-tune, noisy-fine-tune and negation"
+"""The protocols that read samples only through private rounds."""
+
+
+class SamplePrivacy(NamedTuple):
+    """Epsilon and delta of any one sample, and the inputs that they do not cover."""
+
+    epsilon: float
+    delta: float
+    uncovered: tuple[str, ...] = ()
+
+    @property
+    def caveat(self) -> str:
+        """A clause on ``uncovered``, or ""."""
+        if not self.uncovered or math.isinf(self.epsilon):
+            return ""
+        return f"assumes that these reveal no sample: {'; '.join(self.uncovered)}"
+
+    def __str__(self) -> str:
+        """Return the guarantee with its caveat."""
+        if math.isinf(self.epsilon):
+            return "ε = inf (no privacy, since samples were read without noise)"
+        text = f"ε = {format_epsilon(self.epsilon)}, δ = {self.delta:g}"
+        return f"{text} ({self.caveat})" if self.caveat else text
+
+
+def format_epsilon(epsilon: float | None) -> str:
+    """Round an epsilon up as the ledger's table does; None gives ""."""
+    return "" if epsilon is None else f"{round_up(epsilon, 4):g}"
+
+
+def sample_epsilon(ledger: PrivacyLedger, events: Iterable[RunEvent]) -> float | None:
+    """Return epsilon at the budget's delta; None without private training."""
+    epsilon = ledger.public_epsilon("public", ledger.budget.delta_max)
+    # The ledgers of version 0.2.0 and earlier do not record such requests.
+    bypassed = any(
+        event.kind == "request"
+        and event.may_read("samples")
+        and event.protocol != "at-peer.original"
+        for event in events
+    )
+    return math.inf if bypassed and epsilon is not None else epsilon
+
+
+def sample_privacy(
+    ledger: PrivacyLedger,
+    events: tuple[RunEvent, ...],
+    data: PeerData,
+    model: FlatModel,
+) -> SamplePrivacy | None:
+    """Return the guarantee after some events; None without private training."""
+    epsilon = sample_epsilon(ledger, events)
+    if epsilon is None:
+        return None
+    inherited = data.extractor, data.condition, model.condition, model.loss_condition
+    uncovered = [
+        f"{each.name} ({each.value})"
+        for each in filter(None, inherited)
+        if each.state != "held" or each.source in ("assumed", "estimated")
+    ]
+    table = data.preprocessing
+    if table is not None and table.statistics and table.source == "train":
+        uncovered.append("the means and deviations of the training set")
+    if any(event.kind in ("import", "replacement") for event in events):
+        uncovered.append("the models that were imported")
+    return SamplePrivacy(epsilon, ledger.budget.delta_max, tuple(uncovered))

@@ -1,0 +1,245 @@
+"""Every result of a private run shows the retained samples' epsilon."""
+
+import math
+import re
+from dataclasses import dataclass, replace
+from functools import cache
+
+import numpy as np
+import pytest
+from private_runs import ONE, TRAINER, private_run, unit_data
+from sequences.custom_protocols import register
+from torch import nn
+
+from dfl_unlearn import (
+    DpGossip,
+    DSgd,
+    ForgetRequest,
+    PrivacyBudget,
+    ProtocolContext,
+    RecordPlan,
+    SimulationConfig,
+    TrainedRun,
+    benchmark,
+    commit_outcome,
+    compare,
+    graph,
+    load_run,
+    simulate,
+    unlearn,
+)
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.gaussian import gaussian_epsilon
+from dfl_unlearn.engine.sample_privacy import KEEP_PRIVACY
+from dfl_unlearn.errors import (
+    DflUnlearnError,
+    PrivacyBudgetExceededError,
+    SensitivityUnprovenError,
+)
+from dfl_unlearn.unlearning.arguments import as_protocol_instance
+from dfl_unlearn.unlearning.contracts import methods, unlearners
+from dfl_unlearn.unlearning.single_model.interface import takes_rows, takes_texts
+
+DATA = unit_data([12, 20, 9, 15], classes=3)
+REQUESTS = [
+    ForgetRequest.samples(1, [0, 4]),
+    ForgetRequest.samples(2, [3]),
+    ForgetRequest.samples(1, [7]),
+]
+KEEPING = re.split(", | and ", KEEP_PRIVACY)
+REFUSING = {"fast-retrain", "r2d"}
+BUILT_IN = sorted(
+    {
+        n
+        for registry in (unlearners, methods)
+        for n in registry
+        if registry.get(n).__module__.startswith("dfl_unlearn.")
+    }
+)
+
+
+@cache
+def trained(**settings):
+    return private_run("path", data=DATA, l2=0.5, rate=0.5, **settings)
+
+
+def spent(result):
+    return result.ledger.epsilon("*", "public", 1e-5)
+
+
+def warnings_in(caplog):
+    return [text for text in caplog.messages if KEEP_PRIVACY in text]
+
+
+def suitable_settings(name):
+    """Yield private runs and requests, of which a protocol may take any."""
+    method = None if name in unlearners else methods.get(name)
+    config = SimulationConfig(rounds=1, trainer=DpGossip(rate=0.5))
+    if method and takes_texts(method):
+        pytest.importorskip("peft")
+        from dfl_unlearn.language import LoraModel, peers_of, tiny
+        from dfl_unlearn.language.multimodal import tiny as pictures
+
+        blank = tiny.untrained(tiny.authors(2), tiny.TinySpec(width=32, layers=3))
+        if name == "siu":
+            blank = pictures.untrained(pictures.TinyVisualSpec(width=32, layers=1))
+            blank = blank.on([pictures.naming(k, k) for k in range(6)])
+        model = LoraModel(blank.network(blank.start), blank.encoder, blank.texts)
+        yield simulate("path", peers_of(model, [[0, 3, 4], [1, 2]]), model, config), ONE
+    elif method and not takes_rows(method):
+        owner = np.repeat([1, 0, 2], [16, 7, 11])
+        parts = graph.GraphParts(graph=graph.load_graph("karate"), owner=owner, peers=3)
+        for backbone in ("sgc", graph.Gcn(hidden=4)):
+            run = simulate("path", *graph.peers_of(parts, backbone), config)
+            yield run, ForgetRequest.graph(nodes=[2, 3])
+    else:
+        record = RecordPlan.for_protocols(as_protocol_instance(name))
+        for model in (None, "mlp"):
+            for request in (
+                REQUESTS[0],
+                ForgetRequest.whole_peer(3),
+                ForgetRequest.class_(1),
+            ):
+                yield trained(record=record, model=model), request
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", BUILT_IN)
+def test_a_protocol_prints_the_ledgers_epsilon_and_warns_if_it_is_infinite(
+    name, caplog
+):
+    errors = []
+    for run, request in suitable_settings(name):
+        caplog.clear()
+        try:
+            outcome = unlearn(run, request, name)
+            break
+        except DflUnlearnError as error:
+            errors.append(str(error))
+    else:
+        assert name in REFUSING, errors
+        return
+    epsilon = spent(outcome)
+    for result in (outcome, outcome.as_run()):
+        printed = re.search(r"(?m)^privacy .*?ε = ([\w.]+)", str(result))[1]
+        assert float(printed) == round_up(epsilon, 4)
+    assert len(warnings_in(caplog)) == math.isinf(epsilon) == (name not in KEEPING)
+
+
+@dataclass(frozen=True)
+class UndeclaredReader:
+    direct: bool = False
+
+    def unlearn(self, run, request, rng):
+        peers = ProtocolContext(self, run, request, rng)
+        peers.train(run.data.n if self.direct else 1)
+        return peers.outcome()
+
+
+@pytest.mark.parametrize("direct", [False, True])
+def test_a_users_protocol_warns_by_what_it_read(direct, caplog, monkeypatch):
+    register(monkeypatch, {"undeclared-reader": UndeclaredReader})
+    outcome = unlearn(trained(), ONE, UndeclaredReader(direct))
+    assert outcome.privacy.epsilon == spent(outcome)
+    assert len(warnings_in(caplog)) == math.isinf(spent(outcome)) == direct
+
+
+def test_the_warning_precedes_the_protocol(monkeypatch, caplog):
+    monkeypatch.setattr(unlearners.get("newton-fisher"), "unlearn", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        unlearn(trained(), ONE, "newton-fisher")
+    assert warnings_in(caplog)
+
+
+def test_lost_privacy_is_announced_once_and_never_certified(caplog):
+    run = unlearn(trained(), REQUESTS, "newton-fisher").as_run().train(1)
+    assert len(warnings_in(caplog)) == 1
+    assert [(x.epsilon, x.status) for x in run.ledger.table(owner="*")] == [
+        (math.inf, "heuristic")
+    ]
+    with pytest.raises(SensitivityUnprovenError):
+        unlearn(run, ONE, "dp-gossip")
+    # Version 0.2.0 left such requests out of the ledger.
+    assert replace(run, ledger=trained().ledger).privacy.epsilon == math.inf
+
+
+@pytest.mark.parametrize("name", KEEPING)
+def test_successive_requests_keep_privacy_in_a_folder(name, tmp_path):
+    run = trained().save(tmp_path)
+    for request in REQUESTS:
+        run = commit_outcome(unlearn(run, request, name, folder=tmp_path))
+    assert spent(trained()) <= spent(run) < math.inf
+    assert f"ε = {round_up(spent(run), 4):g}, δ" in run.erase().receipt
+    claim = unlearn(
+        load_run(tmp_path, data=DATA, model=run.model), ONE, "dp-gossip"
+    ).certificate
+    assert (claim.status, claim.group_size) == (
+        "certified",
+        1 if name == "retrain" else 5,
+    )
+
+
+def test_successive_requests_are_certified_as_their_union():
+    run = trained()
+    for name in ("dp-gossip", "langevin"):
+        earlier = unlearn(run, REQUESTS[:2], "dp-gossip").as_run()
+        last = unlearn(earlier, REQUESTS[2], name)
+        union = unlearn(run, REQUESTS, name, coalesce=True)
+        assert last.certificate.epsilon == pytest.approx(union.certificate.epsilon)
+        assert last.cost.rounds == union.cost.rounds
+    # Three samples of one peer and one of another, in ten full batches.
+    mu = math.sqrt(10 * (3**2 + 1)) / TRAINER.noise_multiplier
+    epsilon = unlearn(run, REQUESTS, "dp-gossip").certificate.epsilon
+    assert 1 <= epsilon / gaussian_epsilon(mu, 1e-5) < 1.15
+    adaptive = [replace(REQUESTS[0], adaptive=True), ONE]
+    assert (
+        unlearn(run, adaptive, "dp-gossip").certificate.status
+        == "certified_conditional"
+    )
+    with pytest.raises(SensitivityUnprovenError, match="another protocol"):
+        unlearn(unlearn(run, ONE, "negation").as_run(), REQUESTS[0], "langevin")
+
+
+def test_an_exhausted_budget_names_a_remedy_that_works():
+    run = private_run(data=DATA, privacy_budget=PrivacyBudget(epsilon_max=2))
+    run = unlearn(run, REQUESTS[0], "retrain").as_run()
+    result = compare(run, ONE, ["retrain", "dp-gossip"])
+    with pytest.raises(PrivacyBudgetExceededError, match="dp-gossip"):
+        result["retrain"]
+    assert result["dp-gossip"].privacy == run.privacy
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("private", [True, False])
+def test_tables_and_reports_show_it_only_for_private_runs(private, tmp_path):
+    run, names = (
+        trained(trainer=TRAINER if private else DSgd()),
+        ["retrain", "newton-fisher"],
+    )
+    result = compare(run, REQUESTS[0], names)
+    table = benchmark(
+        "path", DATA, run.model, REQUESTS[0], names, config=run.config, seeds=[0]
+    )
+    report = result.write_report(tmp_path / "report.html").read_text()
+    for text in (str(result), str(table), result.to_markdown(), report):
+        assert ("retained ε" in text) == private
+    assert ("privacy" in f"{run}{result['retrain']}") == private
+    assert result["newton-fisher"].reference.state.params.equal(
+        result["retrain"].state.params
+    )
+    for frame in (result.to_frame(), table.to_frame().set_index("method")):
+        assert ("retained-epsilon" in frame) == private
+        if private:
+            assert frame.loc[names, "retained-epsilon"].tolist() == [
+                spent(result[x]) for x in names
+            ]
+
+
+def test_the_summary_names_what_the_noise_does_not_cover():
+    assert "weights" in str(private_run(data=DATA, model=nn.Linear(3, 3)).privacy)
+    run = trained()
+    imported = TrainedRun.from_states(
+        "path", DATA, run.model, run.state.params, run.config
+    )
+    assert imported.privacy is None
+    assert "imported" in str(imported.train(1).privacy)
