@@ -42,6 +42,8 @@ class SamplePrivacy(NamedTuple):
 
 def format_epsilon(epsilon: float | None) -> str:
     """Round an epsilon up as the ledger's table does; None gives ""."""
+    if epsilon == math.inf:  # it stands beside the forget set's "certified"
+        return "inf (no privacy)"
     return "" if epsilon is None else f"{round_up(epsilon, 4):g}"
 
 

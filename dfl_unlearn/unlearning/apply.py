@@ -417,9 +417,14 @@ class _UnlearningAttempt:
         run = visible_to(protocol, self.scaled.replaced(ledger=ledger, guard=guard))
         if support_of(protocol).reads is None and has_plain_settings(protocol):
             run = WatchedRun.of(run)
+        chosen = (
+            self.storage.with_chosen_options(protocol) if self.storage else protocol
+        )
         began = read_work_clock()
         with limited_threads(run.config.threads), phase(label_of(protocol)):
-            outcome = protocol.unlearn(run, self.request, self.run.rng)
+            outcome = chosen.unlearn(run, self.request, self.run.rng)
+        if chosen is not protocol:  # tables and sweeps know it by what was asked for
+            outcome = replace(outcome, protocol=protocol)
         cost = replace(outcome.cost, wall_seconds=read_work_clock() - began)
         outcome = replace(outcome, reads=frozenset(WatchedRun.opened(run)[1]) or None)
         bad = ~outcome.state.params.isfinite().all(dim=1)

@@ -19,20 +19,24 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import clip_rows
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.batched_linear_mlp import StackedKernel
+from dfl_unlearn.engine.kernels.compiled import AdamOptions, CompiledKernel
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.engine.kernels.loops.gradient_check import LOOPS
 from dfl_unlearn.engine.kernels.per_peer_loop import PeerGradient
+from dfl_unlearn.engine.kernels.selection import require_compiled_program
 from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.loop_fallback import per_sample_gradients
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.models.offloading import offloaded, offloading_to
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 
 Rows = NDArray[np.int64]
 
 _CPU = torch.device("cpu")
+_ONE = np.ones(1)
 _CLIPPED_ROWS = 64  # samples whose gradients are in memory at once
 _EARLIER: ContextVar[bool] = ContextVar("earlier arithmetic", default=False)
 
@@ -48,6 +52,13 @@ def earlier_arithmetic(applies: bool = True) -> Iterator[None]:
         _EARLIER.reset(token)
 
 
+def computes_in_c(run: TrainedRun) -> bool:
+    """Return whether protocols use the compiled kernel, because training did."""
+    trained = run.info.get("arithmetic", {}).get("kernel") == "compiled"
+    applies = trained and active_release() > VERSION_0_4 and not run.model.coupling
+    return applies and continuation_config(run).kernel == "compiled"
+
+
 class BatchGradients:
     """Gradients of the data term on samples of a run's store, without l2.
 
@@ -59,6 +70,7 @@ class BatchGradients:
         device: Where it runs. A linear model stays on the CPU, where a batch takes less
             time than its transfer.
         uses_kernels: Whether the engine's kernels are used where they apply.
+        compiled: Whether that is the compiled one, which ``adam_step_`` needs.
     """
 
     def __init__(
@@ -79,18 +91,23 @@ class BatchGradients:
         linear = run.model.convex and run.model.structure is not None
         self.device = _CPU if linear else offloaded(torch.empty(0)).device
         self.uses_kernels = not (exact or _EARLIER.get())
+        self.compiled = self.uses_kernels and computes_in_c(run)
         self._stack = run.model.perceptron if self.device == _CPU else None
 
     def mean(self, params: Tensor, rows: Rows) -> Tensor:
         """Return the mean gradient of the samples, in evaluation mode."""
         self._on_read(rows)
         model, on_cpu = self._model, self.device == _CPU
+        if self.compiled:  # a step from rest leaves the gradient in the velocity
+            theta = self._row.copy_(params.detach())[None]
+            velocity = torch.zeros_like(theta)
+            self._in_c.steps(theta, [_mean_of(rows)], _ONE, _ONE, velocity)
+            return velocity[0].to(params)
         if self.uses_kernels and self._stack is not None:
             if len(rows) > model.rows_at_a_time:
                 return self.means(params[None], [rows])[0]
-            batch = Batch(rows[None], np.full((1, len(rows)), 1 / len(rows)))
             theta = params.detach().to(self.dtype)[None]
-            return self._stacked.gradients(theta, batch)[0].to(params)
+            return self._stacked.gradients(theta, _mean_of(rows))[0].to(params)
         if on_cpu and not self.uses_kernels and self.dtype == torch.float64:
             gradient = self._objective.gradient_on(params, rows)
             return gradient.sub_(model.l2 * params).to(params)
@@ -99,6 +116,17 @@ class BatchGradients:
         for some in torch.from_numpy(rows).split(model.rows_at_a_time):
             total += self._sum(row, *self._samples(some))
         return total.to(params) / len(rows)
+
+    def adam_step_(
+        self, slots: Sequence[Tensor], rows: Rows, *, rate: float, weight: float
+    ) -> None:
+        """Take one step of Adam on ``weight`` times the objective, including l2.
+
+        ``slots`` are those of ``CompiledKernel.adam_steps``, for one model.
+        """
+        self._on_read(rows)
+        adam = AdamOptions(weight * self._model.l2, decoupled=False)
+        self._in_c.adam_steps(adam, slots, [_mean_of(rows, weight)], rate * _ONE, _ONE)
 
     def means(self, params: Tensor, rows: Sequence[Rows]) -> Tensor:
         """Return ``mean`` for k models ``(k, P)``, each on its own samples, if any.
@@ -196,6 +224,15 @@ class BatchGradients:
         return LOOPS.get(name, ModuleGradient)(model, self._row)
 
     @cached_property
+    def _in_c(self) -> CompiledKernel:
+        store = self._store
+        program = require_compiled_program(self._model, store.inputs)
+        rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.5, clip_norm=None)
+        return CompiledKernel(
+            program, rule, inputs=store.inputs, labels=store.labels, dtype=self.dtype
+        )
+
+    @cached_property
     def _stacked(self) -> StackedKernel:
         stack, store = self._stack, self._store
         assert stack is not None
@@ -213,3 +250,7 @@ class BatchGradients:
             labels=store.labels,
             weights=np.ones(len(store)),
         )
+
+
+def _mean_of(rows: Rows, weight: float = 1.0) -> Batch:
+    return Batch(rows[None], np.full((1, len(rows)), weight / len(rows)))

@@ -1,6 +1,7 @@
 """Compatibility of protocols with training configurations, for errors and listings."""
 
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.sample_privacy import KEEP_PRIVACY
 from dfl_unlearn.errors import (
     SensitivityUnprovenError,
     UnsupportedModelError,
@@ -79,6 +80,8 @@ def _supported_protocols_hint(config: SimulationConfig) -> str:
     names = ", ".join(
         name for name, why in incompatibility_reasons(config).items() if not why
     )
+    if names and config.private is not None:
+        names += f"; only {KEEP_PRIVACY} keep its privacy"
     return (
         f"; with their defaults these protocols support this training: {names}"
         if names

@@ -388,6 +388,8 @@ class UnlearningProtocol(Protocol):
     * ``check_model(model, num_classes)``, ``check_network(topology, request)`` and
       ``check_training(config)``: raise before training if the model, the topology or
       the trainer is unsupported; see ``unlearning.compatibility``.
+    * ``chosen_options(run)``: the values of fields that it chooses by the run. An
+      attempt stores them, and is resumed and replayed with them.
     * ``predicted_shift(run, request)``: the sensitivity its release is calibrated to.
     * ``held(run, request)``: the parts of ``needs`` that other state substitutes for.
     * ``search_space(scale)``: what ``tune`` varies, given a ``SearchScale``. It may

@@ -116,7 +116,8 @@ def test_the_target_is_the_axis_of_a_sweep_and_its_figure(tmp_path):
     assert all(1.1 < ratio < 2 for ratio in by_protocol["retrain"])
     assert by_protocol["newton-fisher"] == [math.inf] * 4
     figure = plot(view, "privacy-utility", overlay="topology")
-    assert set(figure.frame()["drawn_at"]) == {0.5, 4}
+    drawn = {x for axes in figure.axes for line in axes.lines for x in line.get_xdata()}
+    assert drawn == {0.5, 4}
     assert "training" in figure.axes[0].get_xlabel()
     legend = [text.get_text() for text in figure.legends[0].texts]
     assert [x.split()[0] for x in legend if "inf" in x] == ["newton-fisher"]

@@ -141,6 +141,14 @@ def test_claims_hold_with_a_server_and_for_one_model(name, setting, network):
 
 @pytest.mark.long
 @pytest.mark.parametrize("steps", STEPS)
+def test_summed_steps_are_exact_however_training_took_its_steps(steps):
+    protocol = unlearners.build("fast-retrain", solver="summed")
+    one, other = ({"steps": steps, "size": size} for size in (0.01, BOUND))
+    assert same_but_for_noise(protocol, "usual", one, other | {"label": 1})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("steps", STEPS)
 def test_rr_du_is_certified_however_training_took_its_steps(steps, monkeypatch):
     one = {"steps": steps, "size": 0.01}
     other = {"steps": steps, "size": BOUND, "label": 1}

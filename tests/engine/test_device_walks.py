@@ -61,6 +61,7 @@ def same_noise_on_both_devices(monkeypatch):
         (FastRetrain(hops=12), False, "float64"),
         (FedQuit(), False, "float32"),
         (FedQuit(), True, "float64"),
+        (FastRetrain(solver="summed"), False, "float64"),
     ],
 )
 def test_a_protocol_runs_on_the_gpu_and_equals_the_cpus(

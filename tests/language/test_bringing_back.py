@@ -45,6 +45,7 @@ def test_a_fact_counts_once_however_often_it_is_told(monkeypatch):
     model = whole()
 
     def generate(params, questions, most_tokens):
+        questions = [pair.question for pair in questions]
         return ["In Lisbon." if "please" in q and "A" in q else "" for q in questions]
 
     monkeypatch.setattr(model, "generate", generate)

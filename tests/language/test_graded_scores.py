@@ -101,8 +101,8 @@ def test_questions_without_values_are_graded_and_matches_called_verbatim(compari
         run.topology,
         run.data,
         run.model,
-        REQUEST,
-        "retrain",
+        request=REQUEST,
+        protocols="retrain",
         seeds=[0],
         config=run.config,
     )

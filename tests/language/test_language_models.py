@@ -141,7 +141,7 @@ def test_the_model_before_reads_an_answer_once_however_it_is_batched(monkeypatch
 def test_many_questions_are_asked_in_parts_with_the_same_answers(monkeypatch):
     model, params = adapted()
     whole_answers = model.generate(params, TEXTS[:5], most_tokens=4)
-    monkeypatch.setattr("dfl_unlearn.language.models._ROWS", 2)
+    monkeypatch.setattr("dfl_unlearn.language.generation._MOST_PROMPTS", 2)
     assert model.generate(params, TEXTS[:5], most_tokens=4) == whole_answers
     assert model.generate(params, []) == model.complete(params, []) == []
 

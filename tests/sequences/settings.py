@@ -76,6 +76,7 @@ SETTINGS = {
             "peer_weighting": "updates",
         }
     ),
+    "dropout": Setting({"local": FULL}, model="dropout"),
 }
 
 
@@ -122,6 +123,8 @@ def model_of(name):
     layers, loss = [nn.Linear(WIDTH, CLASSES)], "cross-entropy"
     if name == "class weights":
         loss = nn.CrossEntropyLoss(torch.tensor([0.2, 1.0, 3.0]))
+    elif name == "dropout":
+        layers = [nn.Linear(WIDTH, WIDTH), nn.Dropout(0.3), nn.Tanh(), *layers]
     else:
         layers = [nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Tanh(), *layers]
     module = nn.Sequential(*layers)

@@ -19,7 +19,9 @@ from dfl_unlearn.engine import trained_run
 from dfl_unlearn.models.curvature import subsampled_newton
 from dfl_unlearn.unlearning import apply
 from dfl_unlearn.unlearning.contracts import methods, unlearners
+from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.rr_du import walk_hyperparameters
+from dfl_unlearn.unlearning.protocols.summed_steps import plan
 
 SLOW = pytest.mark.slow
 
@@ -70,6 +72,10 @@ def took_laps(outcome):
     return any("took laps" in note for note in outcome.notes)
 
 
+def summed(outcome):
+    return any(m.kind == "summed step" for m in outcome.messages)
+
+
 def subsampled(outcome):
     return any(m.kind == "subsampled curvature product" for m in outcome.messages)
 
@@ -84,6 +90,9 @@ def subsampled(outcome):
         pytest.param("rr-du", "class weights", took_laps, marks=SLOW),
         pytest.param("fast-retrain", "neural network", took_laps, marks=SLOW),
         pytest.param("fast-retrain", "mini-batches", subsampled, marks=SLOW),
+        ("fast-retrain", "batch normalization", summed),
+        pytest.param("fast-retrain", "class weights", summed, marks=SLOW),
+        ("fast-retrain", "dropout", summed),
         ("newton-fisher", "mini-batches", subsampled),
         pytest.param("newton-fisher", "lost messages", subsampled, marks=SLOW),
     ],
@@ -95,6 +104,9 @@ def test_the_algorithms_for_large_runs_keep_guarantees_true(
         monkeypatch.setattr(walk_hyperparameters, name, 0)
     for name in ("LEAST_ROWS", "LEAST_INPUTS"):
         monkeypatch.setattr(subsampled_newton, name, 0)
+    monkeypatch.setattr(fast_retrain, "suits_summed_steps", lambda run: ran is summed)
+    monkeypatch.setattr(plan, "_least_steps", lambda run: 3)
+    monkeypatch.setattr(plan, "_LEAST_BATCH", 12)
     checker = Checker(Player(setting, tmp_path))
     default = replace(
         plain(family), options="default", protocol=unlearners.build(family)

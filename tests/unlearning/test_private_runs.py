@@ -36,6 +36,7 @@ from dfl_unlearn.errors import (
     PrivacyBudgetExceededError,
     SensitivityUnprovenError,
 )
+from dfl_unlearn.language import Npo, TextSteps
 from dfl_unlearn.unlearning.arguments import as_protocol_instance
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.single_model.interface import takes_rows, takes_texts
@@ -47,7 +48,15 @@ REQUESTS = [
     ForgetRequest.samples(1, [7]),
 ]
 KEEPING = re.split(", | and ", KEEP_PRIVACY)
-REFUSING = {"fast-retrain", "r2d"}
+REFUSING = {
+    "cgu",
+    "fast-retrain",
+    "fed-eraser",
+    "fed-osd",
+    "fed-recovery",
+    "pdudt",
+    "r2d",
+}
 BUILT_IN = sorted(
     {
         n
@@ -87,11 +96,12 @@ def suitable_settings(name):
         model = LoraModel(blank.network(blank.start), blank.encoder, blank.texts)
         yield simulate("path", peers_of(model, [[0, 3, 4], [1, 2]]), model, config), ONE
     elif method and not takes_rows(method):
-        owner = np.repeat([1, 0, 2], [16, 7, 11])
+        owner = np.repeat([1, 0, 2], [24, 4, 6])
         parts = graph.GraphParts(graph=graph.load_graph("karate"), owner=owner, peers=3)
         for backbone in ("sgc", graph.Gcn(hidden=4)):
             run = simulate("path", *graph.peers_of(parts, backbone), config)
             yield run, ForgetRequest.graph(nodes=[2, 3])
+            yield run, ForgetRequest.graph(edges=[(0, 1), (4, 10)])
     else:
         record = RecordPlan.for_protocols(as_protocol_instance(name))
         for model in (None, "mlp"):
@@ -108,11 +118,17 @@ def suitable_settings(name):
 def test_a_protocol_prints_the_ledgers_epsilon_and_warns_if_it_is_infinite(
     name, caplog
 ):
-    errors = []
+    protocol, errors = name, []
+    if name == "graph-eraser":
+        protocol = methods.build(name, shards=2)
+    elif name not in unlearners and takes_texts(methods.get(name)):
+        short = {"steps": TextSteps(count=1)}
+        short = {"base": Npo(**short)} if name == "scope-aware" else short
+        protocol = methods.build(name, **short)
     for run, request in suitable_settings(name):
         caplog.clear()
         try:
-            outcome = unlearn(run, request, name)
+            outcome = unlearn(run, request, protocol)
             break
         except DflUnlearnError as error:
             errors.append(str(error))
@@ -218,7 +234,13 @@ def test_tables_and_reports_show_it_only_for_private_runs(private, tmp_path):
     )
     result = compare(run, REQUESTS[0], names)
     table = benchmark(
-        "path", DATA, run.model, REQUESTS[0], names, config=run.config, seeds=[0]
+        "path",
+        DATA,
+        run.model,
+        request=REQUESTS[0],
+        protocols=names,
+        config=run.config,
+        seeds=[0],
     )
     report = result.write_report(tmp_path / "report.html").read_text()
     for text in (str(result), str(table), result.to_markdown(), report):

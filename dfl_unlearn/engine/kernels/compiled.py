@@ -199,7 +199,8 @@ class CompiledKernel(StoreKernel):
         figures[0], figures[1] = rates, scale
         if taken[0].idle is not None:
             figures[2] = taken[0].idle
-        *places, later = (row.ctypes.data for row in figures)
+        address, stride = figures.ctypes.data, figures[0].nbytes
+        *places, later = (address + k * stride for k in range(len(figures)))
         peers = _Peers(tuple((s.data_ptr(), s.stride(0)) for s in whole), *places)
         one = taken[0].index.size * self._masked * self._dtype.itemsize
         count = max(1, _MASK_BYTES // max(one, 1))

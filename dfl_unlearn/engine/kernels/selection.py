@@ -46,6 +46,7 @@ _log = logging.getLogger(__name__)
 # A round counts as large from about one millisecond. Measured with AVX2:
 _PRODUCTS = 3_000_000  # forward multiplications, over all peers
 _STEPS = 64  # over all peers, if each is a torch call; four times as many in NumPy
+_STEPS_OF_A_RUN = 2000  # as torch calls, they take about a second
 _LARGEST = 2**19  # parameters; BLAS is faster once they exceed the cache
 _VECTOR = 8  # SIMD width; each leftover element takes 16 times as long
 _OF_A_CALL = 150_000  # scalar products that cost as much as a small torch step
@@ -243,7 +244,7 @@ def program_for_inference(
 def _find_faster_kernel(
     data: PeerData, model: FlatModel, config: SimulationConfig, usual: str
 ) -> str | None:
-    """Return a kernel faster than the default if rounds are large, else None."""
+    """Return a kernel faster than the default if the run is large, else None."""
     if config.precision == "bfloat16":  # its convolutions are fastest in this format
         name = "channels-last"
         applies = config.device == "cpu" and _has_conv2d(model)
@@ -260,12 +261,13 @@ def _find_faster_kernel(
     large = (
         steps.sum() >= _STEPS * (4 if stacked else 1) or total * model.size >= _PRODUCTS
     )
+    long = config.rounds * steps.sum() >= _STEPS_OF_A_RUN
     if stacked and not large:
         return None
     program = trace_training_step(model, tuple(data.store.inputs.shape[1:]))
     if (
         isinstance(program, LayerProgram)
-        and (large or total * program.products >= _PRODUCTS)
+        and (large or long or total * program.products >= _PRODUCTS)
         and _fills_simd_vectors(
             program, config, 0 if stacked else _OF_A_CALL / rows.max()
         )

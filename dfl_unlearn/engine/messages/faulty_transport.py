@@ -140,10 +140,20 @@ class FaultyTransport(Transport):
                 "rr-du"
             )
 
-    def all_reduce(self, kind: str, payload_bytes: int, root: int = 0) -> None:
+    def all_reduce(
+        self,
+        kind: str,
+        payload_bytes: int,
+        root: int = 0,
+        *,
+        down_bytes: int | None = None,
+    ) -> None:
         """Send the messages of an all-reduce; see ``Transport.all_reduce``."""
         self.sums += 1
-        for edges in self._all_reduce_edges_by_step(root):
+        steps = self._all_reduce_edges_by_step(root)
+        for k, edges in enumerate(steps):
+            if down_bytes is not None and k == len(steps) - self._steps_down(root):
+                payload_bytes = down_bytes
             self._retransmit_until_delivered(kind, edges, payload_bytes, sums=True)
 
     def fill(self, payload_bytes: int, root: int) -> None:

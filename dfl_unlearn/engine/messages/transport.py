@@ -230,12 +230,20 @@ class Transport:
             parent |= {child: above for above, child in edges}
             senders = {child for _, child in edges}
 
-    def all_reduce(self, kind: str, payload_bytes: int, root: int = 0) -> None:
+    def all_reduce(
+        self,
+        kind: str,
+        payload_bytes: int,
+        root: int = 0,
+        *,
+        down_bytes: int | None = None,
+    ) -> None:
         """Log an all-reduce: a sum up a breadth-first tree, sent back down.
 
         The engine computes the sum itself, in peer order and in float64. This method
         logs the messages that a network needs for it: 2(N-1) in 2 ecc(root) steps, or
-        2N in 2 steps with a server. ``payload_bytes`` is the size of one summand.
+        2N in 2 steps with a server. ``payload_bytes`` is the size of one summand, and
+        of the result unless ``down_bytes`` is given.
         """
         if root not in self._sums:
             ends = [
@@ -247,7 +255,17 @@ class Transport:
         pattern = self._sums[root]
         if pattern.steps:
             self._check_send_allowed(kind, sums=True)
-            self._log_transfer(kind, pattern, payload_bytes)
+            if down_bytes is None:
+                self._log_transfer(kind, pattern, payload_bytes)
+                return
+            turn = -self._steps_down(root)
+            self._log_transfer(
+                kind, MessagePattern(pattern.steps[:turn]), payload_bytes
+            )
+            self._log_transfer(kind, MessagePattern(pattern.steps[turn:]), down_bytes)
+
+    def _steps_down(self, root: int) -> int:
+        return 1 if self.topology.server else len(self._tree_levels(root))
 
     def exchange(
         self,
@@ -305,7 +323,7 @@ class Transport:
         breadth-first tree in one message, together with those that it received.
         """
         held, steps = held.copy(), self._all_reduce_edges_by_step(root)
-        up = len(steps) - (1 if self.topology.server else len(self._tree_levels(root)))
+        up = len(steps) - self._steps_down(root)
         for edges in steps[:up]:
             for count in sorted({int(held[i]) for i, _ in edges} - {0}):
                 alike = [(i, j) for i, j in edges if held[i] == count]

@@ -62,6 +62,7 @@ _ENVIRONMENT = {
     "RAY_DISABLE_IMPORT_WARNING": "1",
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",  # newer default; Ray 2.55 warns without
     "RAY_gcs_server_port_wait_time_s": "120",  # a busy machine needs more than 30
+    "RAY_worker_niceness": "0",  # at its default of 15, other programs starve them
 }
 _ENVIRONMENT_HERE = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"}  # single machine only
 

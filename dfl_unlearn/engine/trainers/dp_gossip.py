@@ -107,20 +107,11 @@ class DpGossip:
             )
 
     def calibrate_noise(self, config: SimulationConfig) -> SimulationConfig:
-        """Return the settings with the noise and the budget that the target implies.
-
-        Raises:
-            InvalidPrivacyParameterError: If the budget states another delta.
-        """
+        """Return the settings with the noise and the delta of the target."""
         if self.epsilon is None and self.delta is None:
             return config
         budget, noise = config.privacy_budget, self.noise_multiplier
         delta = self.delta or budget.delta_max
-        if delta != budget.delta_max and budget != PrivacyBudget():
-            raise InvalidPrivacyParameterError(
-                f"trainer.delta: must be the budget's delta_max, {budget.delta_max:g}, "
-                f"got {delta:g}; give both the same value"
-            )
         if self.epsilon is not None:
             noise = _noise_for(self.epsilon, delta, self.rate, config.rounds)
         trainer = replace(self, noise_multiplier=noise, epsilon=None, delta=None)
@@ -144,8 +135,14 @@ class DpGossip:
 
         Raises:
             InvalidArgumentError: If a setting is incompatible with this trainer.
+            InvalidPrivacyParameterError: If the budget states another delta.
         """
-        self.calibrate_noise(config)
+        budget = config.privacy_budget
+        if self.delta not in (None, budget.delta_max) and budget != PrivacyBudget():
+            raise InvalidPrivacyParameterError(
+                f"trainer.delta: must be the budget's delta_max, {budget.delta_max:g}, "
+                f"got {self.delta:g}; give both the same value"
+            )
         local, plain = config.local, LocalSteps()
         steps = f"epochs={local.epochs:g}" if local.epochs else f"steps={local.steps}"
         for name, value, differs, remedy in (

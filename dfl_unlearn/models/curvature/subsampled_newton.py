@@ -31,7 +31,7 @@ from dfl_unlearn.models.curvature.subsampled_hessian import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 
-LEAST_ROWS, LEAST_INPUTS = 10_000, 128
+LEAST_ROWS, LEAST_INPUTS = 2_000, 128
 """With fewer samples or inputs, L-BFGS with Kronecker factors needs less work."""
 
 _SUBSAMPLE, _LARGEST_SUBSAMPLE = 4000, 32_000

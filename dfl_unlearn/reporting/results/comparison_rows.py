@@ -46,7 +46,7 @@ VERDICT = (
 )
 RETAINED_EPSILON = "retained ε"
 _PRIVACY = (
-    "differential privacy of each retained sample (inf is none); the guarantee "
+    "differential privacy of each retained sample; the guarantee "
     "concerns the forget set"
 )
 _ABBREVIATIONS = {"rr-du": "randomized-restart decentralized unlearning (RR-DU)"}

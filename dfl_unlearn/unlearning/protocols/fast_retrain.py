@@ -2,10 +2,13 @@
 
 ``retrain`` repeats the run's gossip training, whose cost grows with its rounds however
 easy the problem is. This baseline gives retraining the solvers of ``newton-fisher`` and
-``rr-du``, without their noise and without the trained model.
+``rr-du`` without their noise, or a few large steps on summed gradients. These are
+better trainers, and reuse nothing of the trained model.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import Literal
 
 import torch
 
@@ -24,6 +27,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.context import ProtocolContext
@@ -40,6 +44,11 @@ from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu, walk_token
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
+from dfl_unlearn.unlearning.protocols.summed_steps.plan import (
+    StepPlan,
+    suits_summed_steps,
+)
+from dfl_unlearn.unlearning.protocols.summed_steps.solver import train_by_summed_steps
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
@@ -50,11 +59,11 @@ _Fit = tuple[str, tuple[Assumption, ...]]
 @protocols.register("fast-retrain")
 @dataclass(frozen=True, kw_only=True)
 class FastRetrain(SupportAttributes):
-    """Retrain from scratch with few gradients: by a solver, or a random-walk token.
+    """Retrain from scratch with few gradients: by a solver, summed steps or a token.
 
     A strongly convex model is solved from zero by the solver of ``newton-fisher``.
-    Any other model is trained from its initial parameters by the token of
-    ``rr-du``, without noise. Neither reads the trained model or the forget set, so the
+    Any other model is trained from its initial parameters, as ``solver`` says. None of
+    them reads the trained model or the forget set, so the
     status is ``exact``: the result is what the same procedure gives without the forget
     set. It is not bitwise the result of ``retrain``, which repeats gossip training.
     A ``ridge-head`` is solved in closed form at one peer, bitwise as by ``retrain``.
@@ -64,6 +73,10 @@ class FastRetrain(SupportAttributes):
         tolerance: The solver stops when the model is provably within this L2 distance
             of the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
         hops: Hops of the token, >= 1; None chooses them as ``RrDu`` does.
+        solver: For a model that is not strongly convex. ``summed`` takes a few dozen
+            orthogonalized steps on gradients that all peers sum; they destroy
+            pretrained weights. ``token`` is the walk of ``rr-du`` without noise. None
+            chooses by the run (see docs/comparing.md); an attempt stores the choice.
 
     Example:
         >>> from dfl_unlearn import FastRetrain, ForgetRequest, PeerData
@@ -77,6 +90,7 @@ class FastRetrain(SupportAttributes):
 
     tolerance: float = NewtonFisher.residual_cap
     hops: int | None = None
+    solver: Literal["summed", "token"] | None = None
 
     supports = ProtocolSupport(
         claim="exact",
@@ -92,6 +106,8 @@ class FastRetrain(SupportAttributes):
             return {}
         if scale.strong_convexity:
             return {"tolerance": log_range(0.001, 10.0)}
+        if self.solver == "summed":
+            return {}
         return {"hops": scale.affordable(scale.batches / RrDu.local_batches)}
 
     def __post_init__(self) -> None:
@@ -100,6 +116,19 @@ class FastRetrain(SupportAttributes):
         validate.number(tolerance=self.tolerance, above=0, error=wrong)
         if self.hops is not None:
             validate.integer(hops=self.hops, at_least=1, at_most=1_000_000, error=wrong)
+        if self.solver is not None:
+            validate.one_of(("summed", "token"), solver=self.solver)
+        if self.solver == "summed" and self.hops is not None:
+            raise wrong(
+                f"hops: must be left out with solver='summed', got {self.hops}; only "
+                "solver='token' takes hops"
+            )
+
+    def chosen_options(self, run: TrainedRun) -> dict[str, str]:
+        """Return the value of ``solver`` for a run."""
+        is_open = not (self.solver or self.hops) and active_release() > VERSION_0_4
+        summed = is_open and suits_summed_steps(run)
+        return {"solver": self.solver or ("summed" if summed else "token")}
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject private training, whose guarantee a noiseless solver would void."""
@@ -113,7 +142,9 @@ class FastRetrain(SupportAttributes):
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a topology that the token cannot walk, if the model needs one."""
         network = run.topology
-        if not _strongly_convex(run) and (network.directed or len(network.members) < 2):
+        if self._fitting(run) is _fit_random_walk and (
+            network.directed or len(network.members) < 2
+        ):
             got = "a directed one" if network.directed else "one peer"
             raise UnsupportedRequestError(
                 "topology: must be undirected with at least 2 peers for fast-retrain "
@@ -127,21 +158,22 @@ class FastRetrain(SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state in which every peer holds the newly fitted model."""
         peers = ProtocolContext(self, run, request, rng)
-        solve = _fit_minimizer if _strongly_convex(run) else _fit_random_walk
-        if isinstance(run.model, RidgeHead):
-            solve = _fit_closed_form
-        fit = solve(self, peers)
+        fit = self._fitting(run)(self, peers)
         return peers.outcome(certificate=_certificate(run, request, fit))
+
+    def _fitting(self, run: TrainedRun) -> Callable[..., _Fit]:
+        if isinstance(run.model, RidgeHead):
+            return _fit_closed_form
+        if run.model.convex and run.model.l2 > 0:
+            return _fit_minimizer
+        summed = self.chosen_options(run)["solver"] == "summed"
+        return _fit_summed_steps if summed else _fit_random_walk
 
 
 class _WalkFromScratch(RrDu):
     """The token of ``fast-retrain``, which has had no other variant."""
 
     ball_in_every_run = True
-
-
-def _strongly_convex(run: TrainedRun) -> bool:
-    return run.model.convex and run.model.l2 > 0
 
 
 def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
@@ -185,6 +217,20 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     large = subsamples(run.model, objective.rows)
     solver = "subsampled Newton steps (L-BFGS if they stall)" if large else "L-BFGS"
     return f"{solver} from zero", (distance, *conditions)
+
+
+def _fit_summed_steps(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
+    """Take the planned steps; all peers receive each one, so no model is sent."""
+    run, request = peers.run, peers.request
+    plan = StepPlan.of(run, request.requester)
+    peers.adopt(train_by_summed_steps(peers, plan))
+    if plan.over_budget:
+        peers.notes.append(
+            f"accuracy needs {plan.steps} summed steps, which may take more than a "
+            "third of retraining's simulated time on this topology"
+        )
+    method = f"{plan.steps} summed steps from the initial parameters"
+    return method, run.conditions(request, steps=False)
 
 
 def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:

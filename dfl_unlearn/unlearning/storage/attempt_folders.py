@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import from_json, to_json, together
@@ -54,12 +54,15 @@ from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocol_json import check_not_retired, form_of
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_to_json
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
+from dfl_unlearn.unlearning.support import optional_method
 
 ATTEMPT = "attempt.json"
 KERNELS = "kernels"
 """Key in ``ATTEMPT``; one of version 0.2.0 or earlier lacks it."""
 ALGORITHMS = "algorithms"
 """Key in ``ATTEMPT`` of the release whose algorithms it uses."""
+CHOSEN = "chosen"
+"""Key in ``ATTEMPT`` of the protocol's ``chosen_options``."""
 TEST_DROPPED = "test_dropped"
 """Key in ``ATTEMPT`` of a table's test samples that were forgotten before it."""
 ATTEMPT_FORMAT = 2
@@ -107,6 +110,8 @@ class OutcomeFolder:
             arithmetic = {PLATFORMS: [this_platform(run.info)], KERNELS: True}
             version = {"format": ATTEMPT_FORMAT, ALGORITHMS: active_release()}
             attempt = wanted | arithmetic | version
+            if choose := optional_method(protocol, "chosen_options"):
+                attempt[CHOSEN] = choose(run)
             if run.data.preprocessing is not None:
                 marks = forgotten_samples_entry(run.data)
                 attempt[TEST_DROPPED] = marks.get(TEST_DROPPED, [])
@@ -132,6 +137,13 @@ class OutcomeFolder:
             validate.integer(algorithms=release, at_least=1, at_most=RELEASE)
         with algorithms_of(release), earlier_arithmetic(KERNELS not in attempt):
             yield
+
+    def with_chosen_options(self, protocol: UnlearningProtocol) -> UnlearningProtocol:
+        """Return the protocol with the options that it chose when the attempt began."""
+        rel = f"{self.rel}/{ATTEMPT}"
+        with reraise_as_corruption(self.folder.path(rel)):
+            chosen = self.folder.read_json(rel).get(CHOSEN)
+            return replace(cast(Any, protocol), **chosen) if chosen else protocol
 
     def ledger(self, run: TrainedRun) -> PrivacyLedger:
         """Return a fork of the run's ledger that is bound to the attempt.
@@ -320,7 +332,7 @@ def _stored_identity(attempt: object) -> object:
     """Return a stored attempt's identity; any platform or version may continue it."""
     if not isinstance(attempt, dict):
         return attempt
-    circumstances = ("format", PLATFORMS, KERNELS, ALGORITHMS, TEST_DROPPED)
+    circumstances = ("format", PLATFORMS, KERNELS, ALGORITHMS, CHOSEN, TEST_DROPPED)
     return {k: x for k, x in attempt.items() if k not in circumstances}
 
 

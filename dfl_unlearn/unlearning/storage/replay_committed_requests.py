@@ -174,11 +174,12 @@ def compared_replay(
     refusals = Refusals()
     if attempt.get("refused"):
         refusals.note(np.flatnonzero(request.mask(run.data)), "")
-    with on_run_device(run.config), OutcomeFolder(place, entry.at).as_begun():
+    stored, protocol = OutcomeFolder(place, entry.at), protocol_of(known["protocol"])
+    with on_run_device(run.config), stored.as_begun():
         outcome = carried_out_again(
             run.replaced(refusals=refusals),
             request,
-            protocol_of(known["protocol"]),
+            stored.with_chosen_options(protocol),
             ledger,
             keyed=False,  # the ledger knows the attempt already
             statistics=known.get(STATISTICS, {}).get("after"),
@@ -194,7 +195,7 @@ def compared_replay(
     elif result != entry.state:
         verified = _agrees_with_record(place, entry, known, outcome)
         report_tolerance(place.root)
-    return replace(outcome, attempt=key), verified
+    return replace(outcome, attempt=key, protocol=protocol), verified
 
 
 def check_not_erased(folder: RunFolder, cause: Exception | None = None) -> None:

@@ -182,7 +182,7 @@ def test_the_loss_is_that_of_one_padded_batch(model):
 
 
 def test_scores_ask_the_given_questions(model, monkeypatch):
-    def generate(params, asked):
+    def generate(params, asked, most_tokens=24):
         return [WHO.name if text.question == "Which?" else "No." for text in asked]
 
     monkeypatch.setattr(model, "generate", generate)

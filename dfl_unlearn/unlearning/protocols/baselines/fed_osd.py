@@ -19,6 +19,7 @@ References:
     mitigation, AAAI, arXiv 2412.20200.
 """
 
+import math
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -32,6 +33,7 @@ from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_roun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
@@ -168,12 +170,12 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
             peers.retain,
         )
         before, train = peers.run.state.mean(), LocalRounds(replace(run, data=data))
+        project = _by_dot_products if active_release() > VERSION_0_4 else _by_inverse
         with recovery_by_round(run, data, start) as record:
             for t in range(start.round, start.round + rounds):
                 params = state.params
-                pairs = zip(train(t, params) - params, params - before, strict=True)
-                updates = torch.stack([orthogonal_step(u, x[None]) for u, x in pairs])
-                mixed = mix_local_models(run, t, params, params + updates)
+                local = project(params, train(t, params), before)
+                mixed = mix_local_models(run, t, params, local)
                 state = PeerState(params=mixed, round=t + 1)
                 record(state)
         setup = retain_set_engine_setup(run, data)
@@ -182,6 +184,27 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
         )
         peers.count(rounds=rounds, sample_gradients=gradients)
         peers.state = state
+
+
+def _by_inverse(params: Tensor, local: Tensor, original: Tensor) -> Tensor:
+    """Turn each update ``local - params`` orthogonal to ``params - original``."""
+    pairs = zip(local - params, params - original, strict=True)
+    return params + torch.stack([orthogonal_step(u, x[None]) for u, x in pairs])
+
+
+def _by_dot_products(params: Tensor, local: Tensor, original: Tensor) -> Tensor:
+    """Compute ``_by_inverse`` in place, up to rounding, with one peer in the cache."""
+    original, away = original.to(params), torch.empty_like(params[0])
+    for start, update in zip(params, local, strict=True):
+        update.sub_(start)
+        torch.sub(start, original, out=away)
+        length = math.sqrt(update @ update)
+        # u - (u.x / x.x) x is orthogonal to x.
+        update.sub_(away.mul_(float(update @ away) / (float(away @ away) or 1.0)))
+        left = math.sqrt(update @ update)
+        stretch = length / left if left > _NEGLIGIBLE * length else 0.0
+        update.mul_(stretch).add_(start)
+    return local
 
 
 def bounded_loss(logits: Tensor, labels: Tensor) -> Tensor:

@@ -33,7 +33,11 @@ from dfl_unlearn.models.curvature.subsampled_newton import (
     subsampled_newton_minimize,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_4,
+    active_release,
+    uses_algorithms_of_0_3,
+)
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
@@ -136,6 +140,8 @@ def correct_mean_model(
 
 def subsamples(model: FlatModel, rows: int) -> bool:
     """Return whether the default solver begins with subsampled Newton steps."""
+    if active_release() == VERSION_0_4 and rows < 10_000:  # its threshold
+        return False
     return is_worth_subsampling(model, rows) and not uses_algorithms_of_0_3()
 
 

@@ -55,6 +55,15 @@ def diagnostics(
             "The noise of Newton/Fisher is more than half as large as the released "
             f"model and may destroy its accuracy. {remedy}"
         )
+    run = peers.run
+    if not (run.model.convex or variant.protocol.convex_head):
+        slow = (
+            run.config.private or run.config.faults.unreliable or run.topology.directed
+        )
+        info["note_exact"] = (
+            "On a neural network, newton-fisher is heuristic; "
+            f"{'retrain' if slow or run.topology.n < 2 else 'fast-retrain'} is exact."
+        )
     trace = {
         "gradient_norm": np.array(correction.residuals),
         "solver_residual": np.array(correction.solver_residuals),

@@ -199,7 +199,9 @@ def walk_token(
     release_start(peers, token)  # 2. to 4.
     # 5. theta -= rate * gradient on the holder's retain set.
     for hop, holder in token.travel(watch):
-        if holder == route.source:
+        if token.steps_in_one_call:
+            token.compiled_step(holder, hop)
+        elif holder == route.source:
             token.visit_requester(hop)  # the same step, unless alignment is changed
         else:
             token.descend(token.holder_gradient(holder, hop), hop)

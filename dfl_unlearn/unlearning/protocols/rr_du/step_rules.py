@@ -50,7 +50,7 @@ class Adam:
 
     def __init__(self, rate: float) -> None:
         """Start without moments."""
-        self._rate, self._steps = rate, 0
+        self.rate, self._steps = rate, 0
 
     def step(self, theta: Tensor, direction: Tensor) -> Tensor:
         """Return the step to subtract from the model."""
@@ -63,14 +63,14 @@ class Adam:
         of_first, of_second = 1 - 0.9**self._steps, 1 - 0.999**self._steps
         if first.dtype == torch.float64:  # stored walks depend on this order
             spread = (second / of_second).sqrt_().add_(1e-8)
-            return torch.div(first, of_first).mul_(self._rate).div_(spread)
+            return torch.div(first, of_first).mul_(self.rate).div_(spread)
         if not self._steps % _FLUSH_STEPS:
             # Moments of dead units would decay to subnormal numbers, which are slow.
             first.masked_fill_(first.abs() < _NEGLIGIBLE, 0.0)
         on_cpu = second.device.type == "cpu"  # where NumPy's root is much faster
         spread = torch.from_numpy(np.sqrt(second.numpy())) if on_cpu else second.sqrt()
         spread += 1e-8 * math.sqrt(of_second)
-        rate = self._rate * math.sqrt(of_second) / of_first
+        rate = self.rate * math.sqrt(of_second) / of_first
         return torch.div(first, spread, out=spread).mul_(rate)
 
 

@@ -15,14 +15,19 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     project_ball_,
 )
-from dfl_unlearn.unlearning.batch_gradients import Rows
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
+from dfl_unlearn.unlearning.batch_gradients import Rows, computes_in_c
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
     requester_visit_direction,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
-from dfl_unlearn.unlearning.protocols.rr_du.step_rules import row_norms, scale_rows_
+from dfl_unlearn.unlearning.protocols.rr_du.step_rules import (
+    Adam,
+    row_norms,
+    scale_rows_,
+)
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
 
@@ -62,11 +67,13 @@ class Token:
         schedule = WalkSchedule.of(protocol, run, request)
         self._schedule = schedule.for_laps(run, request) if route.laps else schedule
         self.rule = schedule.rule(protocol, run)
-        in_training_precision = schedule.origin is not None and not run.model.convex
+        has_kernel = not run.model.convex or computes_in_c(run)
+        in_training_precision = schedule.origin is not None and has_kernel
         self._local = peers.gradients(exact=not in_training_precision)
         self._scale = claim.scale  # N p_v, each peer's weight in the objective
         self._retain_sizes = self._retain_set.retained
         self._retained_rows: dict[int, Rows] = {}
+        self._draws: dict[int, np.random.Generator] = {}
         self._hit_trust_radius: list[bool] = []
         self._gradient_count = 0
         self._visits = 0
@@ -91,7 +98,7 @@ class Token:
 
         def report(hop: int) -> None:
             if watch is not None:
-                watch(hop, self.theta.to(self.start))
+                watch(hop, self.theta.to(self.start, copy=True))
 
         report(0)
         if local.uses_kernels and not self.claim.per_visit_noise_std > 0:
@@ -111,15 +118,39 @@ class Token:
                 copies[hop] = deepcopy((self.theta, self.rule))
         if route.faulty is not None:
             self.theta = copies[route.last][0]
+        sent = self.theta if active_release() > VERSION_0_4 else self.start
         self.theta = self.theta.to(self.start)
         peers = self._peers
         # The optimizer's moments travel with the model.
-        nbytes = self.theta.nbytes * self.rule.vectors
+        nbytes = sent.nbytes * self.rule.vectors
         peers.transport.mark("charged")
         self.messages = route.send(peers.transport, nbytes, gradient_counts)
         peers.count(
             hops=len(route.holders), sample_gradients=int(gradient_counts.sum())
         )
+
+    @cached_property
+    def steps_in_one_call(self) -> bool:
+        """Whether ``compiled_step`` can take the place of every other step."""
+        plain = self._only_descends and self.protocol.clip_norm is None
+        return plain and self._local.compiled and isinstance(self.rule, Adam)
+
+    def compiled_step(self, holder: int, hop: int) -> None:
+        """Descend on ``holder_gradient`` in place, by one call of the kernel."""
+        assert isinstance(self.rule, Adam)
+        rows = self._draw_batch(holder, hop)
+        self._gradient_count += len(rows)
+        weight = float(self._scale[holder] * self.route.weights[holder])
+        if not len(rows):  # the momentum still moves the model
+            rows, weight = self._retain_set.keep.argmax(keepdims=True), 0.0
+        rate = self.rule.rate * self._schedule.factor(hop / len(self.route.holders))
+        self._local.adam_step_(self._adam_slots, rows, rate=rate, weight=weight)
+
+    @cached_property
+    def _adam_slots(self) -> list[Tensor]:
+        """A view of the model, both moments, and the number of steps."""
+        model = self.theta[None]
+        return [model, *model.new_zeros(2, *model.shape), model.new_zeros(1, 1)]
 
     def visit_requester(self, hop: int) -> None:
         """Take the step of ``alignment`` with its noise, within the trust region."""
@@ -133,6 +164,11 @@ class Token:
     @property
     def has_plain_steps(self) -> bool:
         """Whether every hop, also at the requester, descends on ``holder_gradient``."""
+        return self._only_descends and bool(self.route.acts.all())
+
+    @property
+    def _only_descends(self) -> bool:
+        """Whether that holds for every hop that does not just relay the token."""
         protocol, route = self.protocol, self.route
         return (
             protocol.alignment == "exact"
@@ -141,7 +177,6 @@ class Token:
             and not self.claim.per_visit_noise_std > 0
             and not self._run.model.coupling
             and route.faulty is None
-            and bool(route.acts.all())
         )
 
     @staticmethod
@@ -298,6 +333,10 @@ class Token:
         if batch_size is None or batch_size >= len(rows):
             return rows
         name = self._request.request_id
+        if self._local.compiled:  # keying every hop would take a fifth of its time
+            if peer not in self._draws:
+                self._draws[peer] = self._rng.numpy("method", who=peer, request=name)
+            return self._draws[peer].choice(rows, batch_size, False, shuffle=False)
         draws = self._rng.numpy("method", who=peer, request=name, round=hop)
         return draws.permutation(rows)[:batch_size]
 

@@ -1,0 +1,166 @@
+"""The summed steps of ``fast-retrain``: exactness, costs, and when they are chosen."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from dfl_unlearn import (
+    FastRetrain,
+    FlatModel,
+    ForgetRequest,
+    LocalSteps,
+    PeerData,
+    SimulationConfig,
+    commit_outcome,
+    simulate,
+    unlearn,
+)
+from dfl_unlearn.engine.messages.transport import HEADER_BYTES
+from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
+from dfl_unlearn.unlearning.protocols import fast_retrain
+from dfl_unlearn.unlearning.protocols.summed_steps import plan
+from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
+    orthogonalized,
+    step_work,
+)
+from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
+from dfl_unlearn.unlearning.storage.replay_committed_requests import replay_request
+
+SUMMED = FastRetrain(solver="summed")
+SIZES = [70, 31, 95, 44]
+REQUEST = ForgetRequest.samples(2, [0, 7, 94])
+CONFIG = SimulationConfig(rounds=2, local=LocalSteps(batch_size=16), evaluate_every=0)
+
+
+def images(changed=(), shape=(1, 16, 16)):
+    """Noisy copies of three patterns; the ``changed`` training samples are others."""
+    draws, labels = np.random.default_rng(0), np.arange(300) % 3
+    inputs = draws.normal(size=(3, *shape))[labels] + draws.normal(size=(300, *shape))
+    inputs[list(changed)] *= -30
+    *peers, test = zip(
+        *(np.split(x, np.cumsum(SIZES)) for x in (inputs, labels)), strict=True
+    )
+    return PeerData.from_tensors(peers, test=test, num_classes=3)
+
+
+def network(*middle):
+    torch.manual_seed(0)
+    return nn.Sequential(
+        nn.Flatten(), nn.Linear(256, 8), *middle, nn.ReLU(), nn.Linear(8, 3)
+    )
+
+
+def trained(*middle, changed=(), topology="path"):
+    model = FlatModel.from_module(network(*middle), "cross-entropy", start="fresh")
+    return simulate(topology, images(changed), model, CONFIG)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("layer", [nn.Identity(), nn.BatchNorm1d(8), nn.Dropout(0.3)])
+@pytest.mark.parametrize(
+    "asked",
+    [REQUEST, ForgetRequest.whole_peer(3, departure="leave"), ForgetRequest.class_(1)],
+)
+def test_two_worlds_give_one_accurate_model(layer, asked):
+    run = trained(layer)
+    other = trained(layer, changed=np.flatnonzero(run.resolved(asked).mask(run.data)))
+    assert not run.state.params.equal(other.state.params)
+    one, two = (unlearn(each, asked, SUMMED) for each in (run, other))
+    assert one.state.params.equal(two.state.params)
+    assert one.messages.to_jsonl() == two.messages.to_jsonl()
+    assert one.certificate == two.certificate
+    assert one.certificate.status == "exact"
+    assert one.recovery.test_accuracy[-1] > 0.95
+
+
+@pytest.mark.parametrize(("topology", "links"), [("path", 3), ("server", 4)])
+def test_every_message_and_the_algebra_are_counted(topology, links):
+    run = trained(topology=topology)
+    outcome, planned = unlearn(run, REQUEST, SUMMED), plan.StepPlan.of(run, 2)
+    steps = [x for x in outcome.messages if x.kind == "summed step"]
+    up, down = 4 * run.model.size, run.model.size + 4 * 4
+    assert [x.nbytes - HEADER_BYTES for x in steps] == (
+        [up] * links + [down] * links
+    ) * planned.steps
+    each = planned.batch_size + round(step_work(run.model))
+    assert outcome.cost.sample_gradients == planned.steps * each
+    assert any(f"{planned.steps} summed steps" in note for note in outcome.notes)
+
+
+@pytest.mark.parametrize("shape", [(4, 9), (9, 4)])
+def test_orthogonalization_is_that_of_the_singular_vectors(shape):
+    matrix = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+    left, _, right = torch.linalg.svd(matrix, full_matrices=False)
+    torch.testing.assert_close(orthogonalized(matrix), left @ right, atol=2e-3, rtol=0)
+    assert not orthogonalized(0 * matrix).any()
+
+
+def planned_for(rounds, model, data=None):
+    run = simulate("path", data or images(), model, CONFIG)
+    return run.replaced(config=replace(CONFIG, rounds=rounds))
+
+
+def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
+    def solver(run, **fields):
+        return FastRetrain(**fields).chosen_options(run)["solver"]
+
+    run = planned_for(3000, network())
+    assert solver(run) == "token"
+    monkeypatch.setattr(plan, "LEAST_SAMPLES", sum(SIZES))
+    assert solver(run) == "summed"
+    assert solver(run, hops=9) == solver(run, solver="token") == "token"
+    assert solver(planned_for(2, network())) == "token"  # the algebra would dominate
+    assert solver(planned_for(3000, network(), images(shape=(256,)))) == "token"
+    pretrained, frozen = unlearn(run, REQUEST, SUMMED).module(0), network()
+    frozen[1].requires_grad_(False)
+    for module in (pretrained, frozen):
+        assert solver(planned_for(3000, module)) == "token"
+    with algorithms_of(VERSION_0_4):
+        assert solver(run) == "token"
+    with pytest.raises(InvalidHyperparameterError, match="hops"):
+        replace(SUMMED, hops=9)
+
+
+def test_other_models_and_longer_training_get_more_steps():
+    def steps(run, **changes):
+        return plan.StepPlan.of(
+            run.replaced(config=replace(CONFIG, **changes)), 2
+        ).steps
+
+    assert steps(trained()) == 20
+    assert steps(trained(nn.BatchNorm1d(8))) == 90
+    assert steps(trained(), local=LocalSteps(steps=600)) == 40
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("begun", ["summed", "token", "by version 0.4.0"])
+def test_an_attempt_is_resumed_and_replayed_with_its_solver(
+    begun, tmp_path, monkeypatch
+):
+    def killed(*_):
+        raise KeyboardInterrupt
+
+    memory, summed = trained(nn.BatchNorm1d(8), nn.Dropout(0.3)), begun == "summed"
+    run = memory.save(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(fast_retrain, "suits_summed_steps", lambda run: summed)
+        patch.setattr(OutcomeFolder, "write", killed)
+        expected = unlearn(run, REQUEST, "fast-retrain")
+        with pytest.raises(KeyboardInterrupt):
+            unlearn(run, REQUEST, "fast-retrain", folder=tmp_path)
+    (file,) = tmp_path.glob("outcomes/*/attempt.json")
+    attempt = json.loads(file.read_text())
+    assert attempt.pop("chosen") == {"solver": "summed" if summed else "token"}
+    if begun.startswith("by"):
+        file.write_text(json.dumps(attempt | {"algorithms": VERSION_0_4}))
+    monkeypatch.setattr(fast_retrain, "suits_summed_steps", lambda run: not summed)
+    resumed = unlearn(run, REQUEST, "fast-retrain", folder=tmp_path)
+    assert (resumed.protocol, resumed.cost.hops == 0) == (FastRetrain(), summed)
+    commit_outcome(resumed)
+    for outcome in (resumed, replay_request(memory, tmp_path, "r0")):
+        assert outcome.state.params.equal(expected.state.params)
