@@ -308,9 +308,9 @@ class TrainedRun:
     ) -> "TrainedRun":
         """Train for more rounds.
 
-        The result equals a run that was planned with all rounds, if the learning rates
-        are the same. A schedule that has ended stays at its last rate. A run with a
-        folder is continued there, and ``resume`` completes an interrupted step.
+        The result equals a run that was planned with all rounds, if the learning rates,
+        noise and kernel are the same. A finished schedule keeps its last rate. A run's
+        folder is updated, and ``resume`` completes an interrupted step.
 
         Args:
             rounds: Number of further rounds, >= 0.
