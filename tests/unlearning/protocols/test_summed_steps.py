@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -164,3 +165,12 @@ def test_an_attempt_is_resumed_and_replayed_with_its_solver(
     commit_outcome(resumed)
     for outcome in (resumed, replay_request(memory, tmp_path, "r0")):
         assert outcome.state.params.equal(expected.state.params)
+
+
+def test_many_peers_do_not_raise_the_passes_that_memorize_wrong_labels():
+    data = PeerData.load("digits", peers=40)
+    config = replace(CONFIG, rounds=1, local=LocalSteps(steps=10, batch_size=32))
+    run = simulate("server", data, "mlp", config)
+    with mock.patch.object(plan, "_LEAST_BATCH", 1):
+        planned = plan.StepPlan.of(run.replaced(config=replace(config, rounds=60)), 0)
+    assert 2.9 < planned.steps * planned.batch_size / len(data.store) <= 3

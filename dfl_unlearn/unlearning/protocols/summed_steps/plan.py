@@ -27,6 +27,7 @@ _OF_TIME, _OF_GRADIENTS = 0.3, 0.22  # the shares of retraining's costs to spend
 _SHORT, _LONG = 20, 90  # the least steps after up to ``_USUAL`` steps of training
 _USUAL = {_SHORT: 300, _LONG: 600}
 _LEAST_BATCH = 128
+_MOST_PASSES = 3  # after a training of the default length; more memorize wrong labels
 _LEAST_PIXELS, _FLAT_IMAGES = 256, (28 * 28, 3 * 32 * 32)
 _MOST_SHALLOW = 4  # layers
 _MATRICES = nn.Linear | nn.Conv2d
@@ -49,7 +50,9 @@ class StepPlan:
         in_gradients = gradients / (algebra + max(_LEAST_BATCH, 4 * algebra))
         steps = max(_least_steps(run), int(min(in_time, in_gradients)))
         each = gradients / steps
-        batch_size = min(max(each - algebra, each / 2), len(run.data.store))
+        affordable = max(each - algebra, each / 2)
+        passes = _MOST_PASSES * max(1.0, _steps_of_a_peer(run) / _USUAL[_LONG])
+        batch_size = min(affordable, min(1.0, passes / steps) * len(run.data.store))
         return cls(
             steps=steps,
             batch_size=max(_LEAST_BATCH, int(batch_size)),
@@ -105,8 +108,11 @@ def _gradient_budget(run: TrainedRun) -> float:
 def _least_steps(run: TrainedRun) -> int:
     """Return a number that grows with the root of a peer's steps in training."""
     least = _SHORT if _classifies_images(run) and _is_shallow(run.model) else _LONG
-    trained = run.config.rounds * run.config.local.per_round(run.data.sizes).mean()
-    return round(least * math.sqrt(max(1.0, trained / _USUAL[least])))
+    return round(least * math.sqrt(max(1.0, _steps_of_a_peer(run) / _USUAL[least])))
+
+
+def _steps_of_a_peer(run: TrainedRun) -> float:
+    return run.config.rounds * float(run.config.local.per_round(run.data.sizes).mean())
 
 
 def _classifies_images(run: TrainedRun) -> bool:

@@ -19,6 +19,7 @@ from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
 )
 
 _REACH = 2.5  # S independent steps move a layer by this multiple of its initial norm
+_GOLDEN = (math.sqrt(5) - 1) / 2
 _DECAY = 0.7  # the last share of the steps, in which their size falls to 0
 
 
@@ -29,6 +30,7 @@ def train_by_summed_steps(peers: ProtocolContext, plan: StepPlan) -> Tensor:
     # Every peer derives the initial parameters and the batches from the seed.
     params = initial_params(model, 0, run.config, run.rng).to(local.device, copy=True)
     draws = peers.rng.numpy("method", request=request.request_id)
+    offsets = draws.random(plan.batch_size)
     weights = network_objective(run, peers.retain).weights
     retained = np.flatnonzero(weights)
     ends = weights[retained].cumsum() / weights.sum()
@@ -36,7 +38,8 @@ def train_by_summed_steps(peers: ProtocolContext, plan: StepPlan) -> Tensor:
     peers.transport.broadcast(root, "request", 0, "tree")
     for step in counted(range(plan.steps), "summed steps", "steps"):
         # 1. One sample from each of B strata of equal weight in the retain objective.
-        places = np.arange(plan.batch_size) + draws.random(plan.batch_size)
+        # Golden-ratio shifts cover a stratum evenly, so samples repeat equally often.
+        places = np.arange(plan.batch_size) + (offsets + step * _GOLDEN) % 1
         rows = retained[np.searchsorted(ends[:-1], places / plan.batch_size)]
         shares = np.split(rows, np.searchsorted(rows, run.data.offsets[1:-1]))
         # 2. The peers' gradients are summed up a tree.
