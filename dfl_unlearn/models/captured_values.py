@@ -25,7 +25,7 @@ def captured_arrays(function: object) -> dict[str, object]:
     seen: dict[int, object] = {}
     level = dict(_parts(function))
     for _ in range(_DEPTH):
-        inner = {}
+        inner: dict[str, object] = {}
         for path, value in level.items():
             if id(value) in seen:
                 continue

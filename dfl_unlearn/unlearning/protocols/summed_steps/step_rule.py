@@ -111,4 +111,5 @@ def step_bytes(model: FlatModel, item_size: int) -> int:
 
 
 def _unit(values: Tensor) -> Tensor:
-    return values / torch.linalg.vector_norm(values).clamp_min(_TINY)
+    length: Tensor = torch.linalg.vector_norm(values)
+    return values / length.clamp_min(_TINY)
