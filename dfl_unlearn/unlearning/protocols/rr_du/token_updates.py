@@ -142,7 +142,7 @@ class Token:
         self._gradient_count += len(rows)
         weight = float(self._scale[holder] * self.route.weights[holder])
         if not len(rows):  # the momentum still moves the model
-            rows, weight = self._retain_set.keep.argmax(keepdims=True), 0.0
+            rows, weight = self._retain_set.keep.argmax(0, keepdims=True), 0.0
         rate = self.rule.rate * self._schedule.factor(hop / len(self.route.holders))
         self._local.adam_step_(self._adam_slots, rows, rate=rate, weight=weight)
 

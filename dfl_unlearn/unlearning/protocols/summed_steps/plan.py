@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy.stats import ks_2samp
-from torch import nn
+from torch import Tensor, nn
 
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.messages.simulated_time import simulated_unlearning_seconds
@@ -83,14 +83,17 @@ def starts_untrained(run: TrainedRun) -> bool:
     if model.start is None or model.lasting_condition is not None:
         return False  # e.g. a frozen backbone
     drawn = model.starting_from(None).init(run.rng)
+    start, segments = model.start, model.segments.values()
     return all(
-        ks_2samp(
-            x.view(model.start).flatten(), x.view(drawn).flatten(), method="asymp"
-        ).pvalue
-        > 1e-6
-        for x in model.segments.values()
-        if x.size > 1
+        _look_alike(x.view(start), x.view(drawn)) for x in segments if x.size > 1
     )
+
+
+def _look_alike(one: Tensor, other: Tensor) -> bool:
+    """Return whether two samples of one size pass a Kolmogorov-Smirnov test."""
+    distance = ks_2samp(one.flatten(), other.flatten(), method="asymp").statistic
+    # P(D >= d) is about 2 exp(-n d^2). SciPy's p-value can be 0 for a few biases.
+    return 2 * math.exp(-one.numel() * distance**2) > 1e-6
 
 
 def send_step(transport: Transport, run: TrainedRun, root: int) -> None:
@@ -143,7 +146,9 @@ def _layers(model: FlatModel) -> list[nn.Module]:
 def _rounds_per_step(run: TrainedRun, root: int) -> float:
     """Return a step's time over a gossip round's, both without gradients."""
     step, gossip = Transport(run.topology), Transport(run.topology)
-    step.work(np.bincount([root], [step_work(run.model)], run.topology.n))
+    algebra = np.zeros(run.topology.n)
+    algebra[root] = step_work(run.model)
+    step.work(algebra)
     send_step(step, run, root)
     gossip.exchange("model", run.model.size * run.config.item_size)
     pace = NetworkClock().pace(run.topology.n, run.rng)  # the run's changes no model
