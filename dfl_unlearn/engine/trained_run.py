@@ -694,9 +694,7 @@ class TrainedRun:
     def save(self, path: str | Path) -> "TrainedRun":
         """Save the run to a run folder; see ``simulation.folder.run_io.save_run``."""
         from dfl_unlearn.simulation.folder.run_io import save_run
-        from dfl_unlearn.simulation.folder.stale_runs import check_destination
 
-        check_destination(self, path)
         return save_run(self, path)
 
     def erase(self, *, dry_run: bool = False) -> "Erasure":

@@ -43,10 +43,8 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.table_export import ExportableTable
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
-from dfl_unlearn.simulation.folder.stale_runs import (
-    check_destination,
-    reloaded_if_possible,
-)
+from dfl_unlearn.simulation.folder.reloading import reloaded_if_possible
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 from dfl_unlearn.unlearning.arguments import (
     as_protocol_instance,
     as_request_list,

@@ -24,11 +24,9 @@ from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, NETWORK, Results
 from dfl_unlearn.experiment.schema import ReportSection
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.tensorboard import TensorBoard
+from dfl_unlearn.simulation.folder.reloading import reloaded_after_erasure
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.stale_runs import (
-    check_destination,
-    reloaded_after_erasure,
-)
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 from dfl_unlearn.simulation.training_cache.retrained_references import (
     allowing_cached_references,
     retrained_reference,

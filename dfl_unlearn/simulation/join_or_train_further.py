@@ -48,16 +48,14 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
 )
 from dfl_unlearn.simulation.folder.format_version import JOINS
 from dfl_unlearn.simulation.folder.joined_peers import write_join
+from dfl_unlearn.simulation.folder.reloading import reloaded_after_erasure
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import (
     config_to_dict,
     read_manifest_and_state,
     read_run,
 )
-from dfl_unlearn.simulation.folder.stale_runs import (
-    check_destination,
-    reloaded_after_erasure,
-)
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 from dfl_unlearn.simulation.folder.topology_and_history import append_round_metrics
 from dfl_unlearn.simulation.resuming import extend_in_folder
 from dfl_unlearn.topology.graph import Topology

@@ -265,8 +265,8 @@ def open_for_resuming(
                 config = with_least_squares_trainer(config)
             config = with_storable_record_parts(config)
             if config.private is not None:  # a target concerns the first plan's rounds
-                first, *_ = *manifest.get("planned", ()), manifest["training"]
-                begun = replace(config, rounds=first["rounds"]).calibrated()
+                plans = [*manifest.get("planned", ()), manifest["training"]]
+                begun = replace(config, rounds=plans[0]["rounds"]).calibrated()
                 config = replace(begun, rounds=config.rounds)
             if config.kernel == "probe":  # the run stores the selected kernel
                 config = replace(config, kernel=manifest["training"]["kernel"])

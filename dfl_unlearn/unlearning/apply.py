@@ -33,7 +33,7 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.simulation.folder.stale_runs import (
+from dfl_unlearn.simulation.folder.reloading import (
     reloaded_after_erasure,
     reloaded_if_possible,
     unerased_rows,

@@ -27,10 +27,10 @@ from dfl_unlearn.reporting.results.setting_labels import (
     flatten_settings,
     format_settings,
 )
+from dfl_unlearn.simulation.folder.reloading import reloaded_after_erasure
 from dfl_unlearn.simulation.folder.stale_runs import (
     check_destination,
     erased_folder_above,
-    reloaded_after_erasure,
 )
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.after_requests import inexactly_unlearned_peers

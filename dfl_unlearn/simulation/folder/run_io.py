@@ -122,6 +122,7 @@ from dfl_unlearn.simulation.folder.retained_data import (
     store_retained_entry,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.stale_runs import check_destination
 from dfl_unlearn.simulation.folder.topology_and_history import (
     append_round_metrics,
     read_round_metrics,
@@ -180,6 +181,7 @@ FORMATS: Mapping[str, int] = {
 
 def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
     """Save a run and return it bound to the folder, with a durable ledger."""
+    check_destination(run, path)
     check_storable(run.config, path)
     folder = open_or_create_run_folder(path)
     with folder.locked():

@@ -6,19 +6,14 @@ folder therefore reloads it, or refuses if the folder has other models by now.
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-from numpy.typing import NDArray
-
 from dfl_unlearn.engine.run_events import EVENTS
-from dfl_unlearn.engine.trained_run import HELD_OUT, TrainedRun, state_digest
+from dfl_unlearn.engine.trained_run import HELD_OUT, TrainedRun
 from dfl_unlearn.errors import DflUnlearnError, RefusedError
 from dfl_unlearn.simulation.folder.format_version import ERASED, RETAINED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.simulation.folder.run_io import read_run
 
 
 def committed_count(run: TrainedRun) -> int:
@@ -33,46 +28,6 @@ def predates_erasure(run: TrainedRun, path: str | Path | None) -> bool:
     stored = sum(x["kind"] == "erasure" for x in manifest["info"].get(EVENTS, ()))
     known = sum(event.kind == "erasure" for event in run.events)
     return bool(known < stored or committed_count(run) < manifest[ERASED])
-
-
-def reloaded_after_erasure(run: TrainedRun, path: str | Path | None) -> TrainedRun:
-    """Return the run as it may write to a folder; its own settings stay.
-
-    Raises:
-        RefusedError: If it predates an erasure, and the folder has other models.
-    """
-    if path is None or not predates_erasure(run, path):
-        return run
-    manifest = _erased_manifest(Path(path))
-    present = manifest["state"], manifest["round"], len(manifest["carried_out"])
-    if present != (state_digest(run.state), run.state.round, len(run.carried_out)):
-        raise stale_error(path)
-    stored = read_run(path, data=run.data, model=run.model)
-    if not np.array_equal(stored.data.keep, run.data.keep):
-        raise stale_error(path)
-    stored = stored.replaced(config=run.config, topology=run.topology)
-    return replace(
-        stored, folder=run.folder, rng=run.rng, ledger=run.ledger, refusals=run.refusals
-    )
-
-
-def reloaded_if_possible(run: TrainedRun) -> TrainedRun:
-    """Return the run for a trial in memory, which may be committed later."""
-    with suppress(DflUnlearnError):
-        reloaded = reloaded_after_erasure(run, run.folder)
-        if committed_count(reloaded) == committed_count(run):
-            return reloaded
-    return run
-
-
-def unerased_rows(
-    run: TrainedRun, rows: NDArray[np.int64], path: Path
-) -> NDArray[np.int64]:
-    """Return those samples about which a run may still write to a folder."""
-    if not predates_erasure(run, path):
-        return rows
-    keep = read_run(path, data=run.data, model=run.model).data.keep
-    return rows[np.isin(rows, np.flatnonzero(keep))]
 
 
 def erased_folder_above(run: TrainedRun, path: str | Path) -> Path | None:

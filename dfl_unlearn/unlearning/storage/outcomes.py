@@ -37,6 +37,10 @@ from dfl_unlearn.simulation.folder.joined_peers import (
     retained_joins,
 )
 from dfl_unlearn.simulation.folder.model_manifest import graph_entry
+from dfl_unlearn.simulation.folder.reloading import (
+    reloaded_after_erasure,
+    reloaded_if_possible,
+)
 from dfl_unlearn.simulation.folder.retained_data import (
     retained_entry,
     store_retained_entry,
@@ -56,8 +60,6 @@ from dfl_unlearn.simulation.folder.run_io import (
 from dfl_unlearn.simulation.folder.stale_runs import (
     check_destination,
     committed_count,
-    reloaded_after_erasure,
-    reloaded_if_possible,
     stale_error,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, OutcomeStatus, request_event
