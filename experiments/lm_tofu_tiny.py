@@ -2,7 +2,7 @@
 
     python experiments/lm_tofu_tiny.py                  # four minutes
     python experiments/lm_tofu_tiny.py --preset quick   # seconds
-    python experiments/lm_tofu_tiny.py pretrained=true  # an hour
+    python experiments/lm_tofu_tiny.py pretrained=true  # two hours
 
 A small Llama memorizes ten fictitious authors. Each method unlearns two of them, with
 the other eight as the retain set, and the model is evaluated on all authors and on

@@ -23,7 +23,7 @@ from dfl_unlearn import (
     write_report,
 )
 from dfl_unlearn.errors import RefusedError
-from dfl_unlearn.simulation.folder.stale_runs import unerased_rows
+from dfl_unlearn.simulation.folder.reloading import unerased_rows
 from dfl_unlearn.tracing.save_traces import save_influence
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes, save_outcome
 
