@@ -25,6 +25,11 @@ class PrivacyBudget:
             ``epsilon_max``.
         per_observer: Additional epsilon limits by observer id, which apply to every
             owner; the smaller limit holds.
+
+    Example:
+        >>> from dfl_unlearn import DpGossip, PrivacyBudget, SimulationConfig
+        >>> trainer, budget = DpGossip(epsilon=3), PrivacyBudget(epsilon_max=5)
+        >>> config = SimulationConfig(trainer=trainer, privacy_budget=budget)
     """
 
     epsilon_max: float | None = None

@@ -32,7 +32,13 @@ from dfl_unlearn.models.curvature.subsampled_hessian import (
     LinearPasses,
     SubsampledHessian,
 )
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, algorithms_of
+from dfl_unlearn.unlearning.algorithm_release import (
+    RELEASE,
+    VERSION_0_3,
+    VERSION_0_4,
+    algorithms_of,
+)
+from dfl_unlearn.unlearning.protocols.newton import correction_solvers
 from dfl_unlearn.unlearning.storage.replay_committed_requests import replay_request
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4, 9])
@@ -45,6 +51,7 @@ KINDS = ["softmax", "pixels", "no bias", "binary", "regression"]
 @pytest.fixture
 def forced(monkeypatch):
     monkeypatch.setattr(subsampled_newton, "LEAST_ROWS", 0)
+    monkeypatch.setattr(correction_solvers, "LEAST_ROWS_OF_0_4", 0)
     monkeypatch.setattr(subsampled_newton, "LEAST_INPUTS", 0)
     monkeypatch.setattr(subsampled_newton, "_SUBSAMPLE", 300)
 
@@ -206,7 +213,7 @@ def test_the_two_solvers_do_not_share_their_noise(forced):
 
 @pytest.mark.long
 @pytest.mark.parametrize("protocol", ["newton-fisher", "fast-retrain"])
-@pytest.mark.parametrize("release", [VERSION_0_3, VERSION_0_3 + 1])
+@pytest.mark.parametrize("release", [VERSION_0_3, VERSION_0_4, RELEASE])
 def test_an_attempt_is_resumed_and_replayed_by_the_solver_that_began_it(
     forced, tmp_path, protocol, release
 ):

@@ -46,6 +46,7 @@ from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
 )
 from dfl_unlearn.unlearning.protocols.newton.solver_costs import SolverCosts
 
+LEAST_ROWS_OF_0_4 = 10_000  # from which attempts of version 0.4.0 subsample
 _QUASI_NEWTON_STEPS = 1000
 # Work budget for correcting a neural network: its fraction of retraining's per-sample
 # gradients, and its minimum.
@@ -140,7 +141,7 @@ def correct_mean_model(
 
 def subsamples(model: FlatModel, rows: int) -> bool:
     """Return whether the default solver begins with subsampled Newton steps."""
-    if active_release() == VERSION_0_4 and rows < 10_000:  # its threshold
+    if active_release() == VERSION_0_4 and rows < LEAST_ROWS_OF_0_4:
         return False
     return is_worth_subsampling(model, rows) and not uses_algorithms_of_0_3()
 
