@@ -26,6 +26,7 @@ from dfl_unlearn.engine.kernels.loops.attention import AttentionGradient
 from dfl_unlearn.engine.kernels.loops.channels_last import ChannelsLastGradient
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
 from dfl_unlearn.unlearning.protocols.rr_du.step_rules import Adam
 
@@ -83,7 +84,7 @@ def spy(owner, name):
         ("logistic", "auto", (StackedKernel, "_forward")),
         ("mlp", "auto", (StackedKernel, "_forward")),
         (sigmoids, "auto", (StackedKernel, "_forward")),
-        ("small-cnn", "auto", (ConvolutionGradient, "__call__")),
+        ("small-cnn", "convolutional", (ConvolutionGradient, "__call__")),
         (cnn, "loop", (ModuleGradient, "__call__")),
         (cnn, "channels-last", (ChannelsLastGradient, "_outputs")),
         pytest.param(
@@ -134,7 +135,9 @@ def test_a_walk_by_kernels_differs_from_the_earlier_one_by_rounding(protocol):
     assert {call.args[1].dtype for call in calls.call_args_list} == {np.dtype("f4")}
     torch.testing.assert_close(outcome.state.params, earlier.state.params)
     assert outcome.ledger.entries == earlier.ledger.entries
-    assert outcome.cost.payload_bytes == earlier.cost.payload_bytes
+    with algorithms_of(VERSION_0_4):  # it charges float64 for every token
+        charged = unlearn(run, REQUEST, protocol).cost.payload_bytes
+    assert outcome.cost.payload_bytes < charged == earlier.cost.payload_bytes
 
 
 @pytest.mark.parametrize(

@@ -282,8 +282,9 @@ def test_statistics_that_cannot_change_leave_retraining_conditional(obstacle):
     elif obstacle == "private":
         config = SimulationConfig(rounds=2, trainer=DpGossip())
         run = simulate("ring", run.data, "logistic", config)
+    protocol = "fast-retrain" if obstacle == "private" else "retrain"  # adds no noise
     with algorithms_of(VERSION_0_3 + (obstacle != "version 0.3")):
-        outcome = forget(run, patient(run, True))
+        outcome = forget(run, patient(run, True), protocol)
     assert CONDITION in outcome.certificate.reasons
     assert distance(outcome, run) == 0
 
@@ -298,6 +299,7 @@ def test_private_retraining_for_two_held_out_records_shares_no_noise():
     one, other = (forget(run, patient(run, True, k), fresh) for k in range(2))
     assert (one.rescaled, one.certificate.status) == (True, "exact")
     assert one.attempt != other.attempt
+    assert run.privacy.epsilon < one.privacy.epsilon == one.as_run().privacy.epsilon
     assert len(evaluate(one))
 
 
