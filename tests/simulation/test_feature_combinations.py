@@ -135,7 +135,7 @@ def test_a_join_does_not_make_other_models_private(first):
         run = run.replaced(state=plain.state).join(data.test, [0]).train(1)
     else:
         run = run.join(data.test, [0]).replaced(state=plain.join(data.test, [0]).state)
-    with pytest.raises(errors.SensitivityUnprovenError, match="unchanged since"):
+    with pytest.raises(errors.SensitivityUnprovenError, match="imported or changed"):
         unlearn(run, request, "dp-gossip")
     assert proven_bound(run, run.resolved(request)).name == "none"
 

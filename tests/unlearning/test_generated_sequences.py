@@ -172,5 +172,6 @@ def test_a_ledger_that_misses_a_release_is_found(tmp_path, monkeypatch):
     checker = Checker(Player("private, clipped hard", tmp_path))
     checker.check((plain("fed-quit"),))
     assert [fault for fault, _ in checker.faults] == [
-        "the ledger bounds a sample that was read without noise"
+        "the summary and the ledger disagree",
+        "the ledger bounds a sample that was read without noise",
     ]

@@ -136,8 +136,8 @@ def test_rounds_that_followed_are_counted_too(run):
     ("broken", "match"),
     [
         (lambda run: plain(), "trained by dp-gossip, got DSgd"),
-        (lambda run: unlearn(run, samples(5), "fine-tune").as_run(), "since training"),
-        (lambda run: brought_in(run), "unchanged since training"),
+        (lambda run: unlearn(run, samples(5), "fed-quit").as_run(), "their noise"),
+        (lambda run: brought_in(run), "imported"),
         (lambda run: run.replaced(ledger=PrivacyLedger()), "20 private rounds.*got 0"),
         (lambda run: run.replaced(ledger=charged(run)), "nothing else.*in 2 entries"),
         (lambda run: run.replaced(ledger=train(rounds=5).ledger), "got 5 of them"),

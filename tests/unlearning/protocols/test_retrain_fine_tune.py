@@ -82,9 +82,11 @@ def test_retraining_after_another_request_leaves_both_out(run):
 def test_private_training_is_never_repeated_with_the_same_noise():
     config = SimulationConfig(rounds=6, trainer=DpGossip(rate=0.5))
     run = simulate("ring", DATA, "logistic", config)
-    with pytest.raises(UnsupportedRequestError, match=r"coupled: .*dp-gossip.*seed_of"):
-        unlearn(run, REQUESTS[0], Retrain())
-    outcome = unlearn(run, REQUESTS[0], Retrain(coupled=False, seed_offset=1))
+    outcome = unlearn(run, REQUESTS[0], Retrain())
+    coupled = simulate("ring", outcome.data, "logistic", config).state.params
+    independent = unlearn(run, REQUESTS[0], Retrain(coupled=False, seed_offset=1))
+    distances = [(x.state.params - coupled).norm() for x in (outcome, independent)]
+    assert min(distances) > 0.5 * coupled.norm()
     assert outcome.certificate.status == "exact"
     assert [e.mechanism.steps for e in outcome.ledger.entries] == [6, 6]
     assert {e.state for e in outcome.ledger.entries} == {"committed"}
