@@ -302,8 +302,13 @@ def test_a_folder_that_gained_files_is_erased_again(tmp_path):
     old = stored(tmp_path, patients())
     outcome = unlearn(old, ForgetRequest.whole_peer(1), "retrain")
     run = commit_outcome(outcome)
+    trial = old, ForgetRequest.samples(2, [0]), "fine-tune"
+    unlearn(*trial, folder=run.folder)
+    backup = (run.folder / "outcomes/r1.fine-tune").rename(tmp_path / "backup")
     run.erase()
-    unlearn(old, ForgetRequest.samples(2, [0]), "fine-tune", folder=run.folder)
+    with pytest.raises(RefusedError, match="erasure"):
+        unlearn(*trial, folder=run.folder)
+    backup.rename(run.folder / "outcomes/r1.fine-tune")
     (run.folder / "ckpt").mkdir()
     assert set(run.erase().deleted) == {"ckpt", "outcomes/r1.fine-tune"}
     assert str(run.erase()) == "Nothing is left to erase."
