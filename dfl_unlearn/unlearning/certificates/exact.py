@@ -65,12 +65,12 @@ def _repeated_training(run: TrainedRun, request: ForgetRequest) -> str:
 
     The stored samples, forgotten ones included, determine mini-batches, steps per epoch
     and the divisors of private training and of ``normalization="fixed"``. They also
-    determine crops and flips, and in asynchronous training how long a step takes.
+    determine crops, flips, dropout masks, and how long an asynchronous step takes.
     """
     config = run.config
     as_if_never_stored = (
         config.local.batch_size is None
-        and not config.local.augmented
+        and not (config.local.augmented or run.model.drops)
         and config.private is None
         and config.trainer.form != "events"
         and not keeps_divisors(run, request)
