@@ -93,9 +93,10 @@ def test_the_kernel_follows_model_and_round(
         return selection.with_auto_kernel_resolved(data, model, config).kernel
 
     monkeypatch.setattr(selection, "is_library_available", lambda _: True)
-    assert (
-        chosen(SimulationConfig(rounds=10**6, local=LocalSteps(batch_size=1))) == small
-    )
+    short = SimulationConfig(rounds=2, local=LocalSteps(batch_size=1))
+    assert chosen(short) == small
+    repays = small != "stacked" and large == "compiled"
+    assert chosen(replace(short, rounds=10**6)) == (large if repays else small)
     assert (
         chosen(LARGE)
         == large

@@ -86,6 +86,7 @@ def test_an_address_of_other_work_has_no_effect(asked, monkeypatch):
         "RAY_DISABLE_IMPORT_WARNING": "1",
         "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
         "RAY_gcs_server_port_wait_time_s": "120",
+        "RAY_worker_niceness": "0",
         "RAY_memory_usage_threshold": "0.8",  # of this machine, not of a cluster
     }
     assert variables() == before
