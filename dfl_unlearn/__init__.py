@@ -90,6 +90,7 @@ _TOPICS = {
         "NewtonFisher": "dfl_unlearn.unlearning.protocols.newton.newton_fisher",
         "RrDu": "dfl_unlearn.unlearning.protocols.rr_du.protocol",
         "Retrain": "dfl_unlearn.unlearning.protocols.retrain",
+        "ShortRetrain": "dfl_unlearn.unlearning.protocols.baselines.short_retrain",
         "FastRetrain": "dfl_unlearn.unlearning.protocols.fast_retrain",
         "FineTune": "dfl_unlearn.unlearning.protocols.fine_tune",
         "NoisyFineTune": "dfl_unlearn.unlearning.protocols.noisy_fine_tune",
@@ -249,6 +250,7 @@ __all__ = [  # noqa: RUF022
     "RrDu",
     "Retrain",
     "FastRetrain",
+    "ShortRetrain",
     "FineTune",
     "NoisyFineTune",
     "AtPeer",
@@ -433,6 +435,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.protocols.baselines.projected_ascent import (
         ProjectedAscent,
     )
+    from dfl_unlearn.unlearning.protocols.baselines.short_retrain import ShortRetrain
     from dfl_unlearn.unlearning.protocols.fast_retrain import FastRetrain
     from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
     from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher

@@ -30,6 +30,7 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     REFERENCE_ATTACK,
     Row,
 )
+from dfl_unlearn.reporting.results.default_attack import attack_for
 from dfl_unlearn.reporting.results.missing_results import (
     error_class,
     is_crash,
@@ -209,10 +210,13 @@ class ProtocolComparison(ExportableTable, ResultsView):
                 "The gap to retraining is left out, since it fits an attack for each "
                 f"of {self.topology.n:,} peers; pass metrics='gap' to measure it."
             )
+        attack = attack_for(self.outcomes[0])
+        also += (attack,) * bool(also)
         table = comparison_tables(self, also=(*_LOSSES, *also))[0]
-        attacked = all(REFERENCE_ATTACK in row.scores for row in table.rows)
+        attacked = all(attack in row.scores for row in table.rows)
         if also and (metrics is not None or not attacked):  # else it is not shown
-            table = comparison_tables(self, also=(*_LOSSES, *also, LOSS_ATTACK))[0]
+            also += LOSS_ATTACK, REFERENCE_ATTACK
+            table = comparison_tables(self, also=(*_LOSSES, *dict.fromkeys(also)))[0]
         table = replace(table, notes=(*table.notes, *notes))
         missing = [
             Row(method=r.protocol, world="after", cells={}, runs=0, reason=_reason(r))

@@ -35,14 +35,12 @@ from dfl_unlearn.graph.forget import Forgotten, check_backbone, forget
 from dfl_unlearn.graph.methods.gnn_delete import GnnDelete
 from dfl_unlearn.graph.methods.graph_editor import GraphEditor
 from dfl_unlearn.graph.methods.graph_eraser import GraphEraser
-from dfl_unlearn.graph.methods.idea import Idea
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.models import GraphModel
 from dfl_unlearn.graph.networks.ridge import (
     RidgeState,
     ridge_sufficient_statistics,
 )
-from dfl_unlearn.graph.steps.influence_step import InfluenceStep
 from dfl_unlearn.graph.training import TrainedGraph, default_recipe, public_digest
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -57,6 +55,9 @@ from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import (
 from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     RequesterVariant,
     count_local_work,
+)
+from dfl_unlearn.unlearning.protocols.at_peer.network_defaults import (
+    with_network_settings,
 )
 from dfl_unlearn.unlearning.protocols.at_peer.owner_only_variants import SENT_UNNOISED
 from dfl_unlearn.unlearning.single_model.interface import Budget, kinds_of, methods
@@ -84,9 +85,7 @@ _EXACT = Assumption(
 
 def graph_protocol_fields(method: Any, *, by_name: bool = False) -> dict[str, Any]:
     """Return the fields of the ``AtPeer`` that a graph method stands for."""
-    if method == Idea():
-        # Its default step aims at the minimum of the owner's loss, not the network's.
-        method = Idea(step=InfluenceStep(), release=None)
+    method = with_network_settings(method)
     # In a sweep's folder, a name keeps the settings with which the sweep began.
     if by_name and method == GraphEditor() and active_release() > VERSION_0_4:
         method = GraphEditor(cross_validate=True)

@@ -97,7 +97,7 @@ def simulate(
         topology: The communication graph: a ``Topology``, a registered name (built with
             one vertex per peer of ``data``), a NetworkX graph, an adjacency matrix or
             the path of a graph file. Vertices are matched to the peers of ``data`` by
-            name, or else by position.
+            name, or else by position. ``single`` is one peer with all samples.
         data: The peers' local datasets.
         model: A ``FlatModel``, a registered name (built for the data's shape) or a
             PyTorch module, whose loss is inferred from the labels; see
@@ -149,6 +149,8 @@ def simulate(
                     f"SimulationConfig({name}=...)"
                 )
     validate.of_type(ExecutionConfig, execution=execution)
+    if isinstance(topology, str) and topology == "single" and data.n > 1:
+        data = data.pooled()
     inputs, stored = (topology, data, model, config, execution), folder is not None
     with showing_progress(execution.progress), phase("training"):
         plan = plan_training(*inputs, stored=stored, rounds=rounds, seed=seed)

@@ -11,7 +11,7 @@ REMEDY = (
     'plot(result, "unlearning") shows what remains at each peer, given the result of '
     "unlearn or compare"
 )
-_FROM_SCRATCH = ("retrain", "fast-retrain")
+_FROM_SCRATCH = ("retrain", "fast-retrain", "short-retrain")
 
 
 def inexactly_unlearned_peers(run: TrainedRun) -> set[int]:

@@ -55,6 +55,7 @@ from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
 )
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.declared_reads import holds_unreleased_state, sources_read
+from dfl_unlearn.unlearning.forgetting_scores import ForgettingScores
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.requests.delivery_progress import RequestProgress, Residual
 from dfl_unlearn.unlearning.single_model.interface import (
@@ -212,6 +213,11 @@ class Outcome:
             data=self.data,
         )
 
+    @cached_property
+    def _forgetting(self) -> tuple[dict[str, str], str]:
+        scores = ForgettingScores(self)
+        return scores.line(), scores.note(self.label)
+
     def export(self, path: str | Path, *, secure: bool = False) -> Path:
         """Write every peer's model as safetensors, named ``peer<i>/<parameter>``.
 
@@ -256,7 +262,7 @@ class Outcome:
         return path
 
     def __str__(self) -> str:
-        """Summarize the forget set, certificate, test metric and cost."""
+        """Summarize the forget set, certificate, forgetting, test metric and cost."""
         facts = summarize_outcome(self)
         width = max(map(len, facts))
         return "\n".join(f"{key:<{width}}  {text}" for key, text in facts.items())
@@ -394,6 +400,7 @@ class UnlearningProtocol(Protocol):
     * ``held(run, request)``: the parts of ``needs`` that other state substitutes for.
     * ``search_space(scale)``: what ``tune`` varies, given a ``SearchScale``. It may
       also be a dictionary.
+    * ``stronger_setting(run, request)``: what to try if it forgot too little.
     * ``why_not(kind)``: advice for an unsupported request kind.
     """
 
@@ -478,6 +485,15 @@ def format_settings(protocol: UnlearningProtocol) -> str:
     return format_settings_line(non_default_settings(protocol, always=("epsilon",)))
 
 
+_COVERS = {
+    "release": "covers one final model",
+    "joint": "covers the final models",
+    "view": "covers what one peer receives after the request",
+    "view_joint": "covers all messages after the request",
+    "transcript": "covers the messages, given the initial model",
+}
+
+
 def format_certificate_status(certificate: Certificate | None) -> str:
     """Format a certificate's status and privacy parameters."""
     if certificate is None:
@@ -487,7 +503,7 @@ def format_certificate_status(certificate: Certificate | None) -> str:
         return words
     return (
         f"{words}: ε = {round_up(certificate.epsilon):g}, "
-        f"δ = {round_up(certificate.delta or 0.0):g} ({certificate.scope})"
+        f"δ = {round_up(certificate.delta or 0.0):g} ({_COVERS[certificate.scope]})"
     )
 
 
@@ -496,8 +512,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
 
     Returns:
         ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
-        ``records`` and ``held out``, which name ids, ``privacy``, ``status``, the test
-        metric (on a subset if need be), ``preparation`` and ``notes``.
+        ``records`` and ``held out``, which name ids, ``privacy``, ``status``, a score
+        of forgetting, the test metric, ``preparation`` and ``notes``.
     """
     run, request = outcome.run, outcome.request
     settings = format_settings(outcome.protocol)
@@ -523,6 +539,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
             facts["status"] += f": uncorrected peers are {', '.join(waiting[:5])}"
             more = len(waiting) - 5
             facts["status"] += f" and {more} more" if more > 0 else ""
+    forgetting, warning = outcome._forgetting
+    facts |= forgetting
     if score := outcome._test_scores:
         facts[run.rising_score] = score
     for name, cost in (("cost", outcome.cost), ("preparation", outcome.preparation)):
@@ -534,8 +552,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     remarks = [
         str(text) for key, text in outcome.info.items() if key.startswith("note")
     ]
-    if remarks or outcome.notes:
-        facts["notes"] = " ".join([*remarks, "; ".join(outcome.notes)]).strip()
+    if warning or remarks or outcome.notes:
+        facts["notes"] = " ".join([warning, *remarks, "; ".join(outcome.notes)]).strip()
     return {key: validate.strip_control_chars(text) for key, text in facts.items()}
 
 

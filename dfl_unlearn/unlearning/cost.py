@@ -13,6 +13,9 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.trained_run import TrainedRun
     from dfl_unlearn.topology.graph import Topology
 
+FORWARD_COST = 1 / 3
+"""The cost of a forward pass, in gradients."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:

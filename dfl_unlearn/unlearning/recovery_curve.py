@@ -162,7 +162,7 @@ class RecoveryProbe:
         data, size = self._data, min(size, int(self.retained_tests.sum()))
         if size not in self._subsets:
             self._subsets[size] = (
-                _stratified(data.test, self.retained_tests, size)
+                stratified(data.test, self.retained_tests, size)
                 if data.num_classes
                 else subsample_test_set(data.test, data.n, size)
             )
@@ -170,27 +170,13 @@ class RecoveryProbe:
 
     @cached_property
     def _forget(self) -> TensorBatch:
-        return _stratified(self._data.store, self.forgotten, self._size // 2)
-
-    @cached_property
-    def _triggered(self) -> TensorBatch | None:
-        """Triggered test samples of other classes, labelled as the target."""
-        backdoor, ready = self._data.backdoor, self._data.triggered
-        if backdoor is None:
-            return None
-        test = self._data.test if ready is None else ready
-        some = _stratified(
-            test, test.labels.numpy() != backdoor.target, self._size // 2
-        )
-        if not len(some):
-            return None
-        inputs = backdoor.trigger.apply(some.inputs) if ready is None else some.inputs
-        return TensorBatch(inputs, torch.full_like(some.labels, backdoor.target))
+        return stratified(self._data.store, self.forgotten, self._size // 2)
 
     @cached_property
     def _joined(self) -> tuple[TensorBatch, NDArray[np.int64]]:
         """All samples and their series, so that one pass serves all."""
-        sets = enumerate((self.test, self._forget, self._triggered))
+        triggered = triggered_samples(self._data, self._size // 2)
+        sets = enumerate((self.test, self._forget, triggered))
         batches = {k: batch for k, batch in sets if batch is not None and len(batch)}
         inputs = [batch.inputs for batch in batches.values()]
         if len({x.dtype for x in inputs}) > 1:
@@ -335,7 +321,20 @@ def recovery_by_round(
         yield (lambda state: None) if observer is None else observer.after_round
 
 
-def _stratified(batch: TensorBatch, among: NDArray[np.bool_], most: int) -> TensorBatch:
+def triggered_samples(data: PeerData, most: int) -> TensorBatch | None:
+    """Return triggered test samples of other classes, labelled as the target."""
+    backdoor, ready = data.backdoor, data.triggered
+    if backdoor is None:
+        return None
+    test = data.test if ready is None else ready
+    some = stratified(test, test.labels.numpy() != backdoor.target, most)
+    if not len(some):
+        return None
+    inputs = backdoor.trigger.apply(some.inputs) if ready is None else some.inputs
+    return TensorBatch(inputs, torch.full_like(some.labels, backdoor.target))
+
+
+def stratified(batch: TensorBatch, among: NDArray[np.bool_], most: int) -> TensorBatch:
     """Return at most ``most`` of the marked samples, evenly spaced by label."""
     index = torch.from_numpy(np.flatnonzero(among))
     if batch.labels.ndim == 1:

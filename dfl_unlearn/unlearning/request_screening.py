@@ -75,8 +75,7 @@ class Screening:
                 worst = (now + before) / held
                 words = (
                     f"{worst:.0%} of peer {owner}'s samples within {self.window} "
-                    f"rounds ({now} now and {before} before, of {held}), above "
-                    f"max_share {self.max_share:.0%}"
+                    f"rounds ({now} now and {before} before, of {held})"
                 )
         return words
 
@@ -96,8 +95,9 @@ class Screening:
         excess = self.describe_excess(run, request)
         if excess:
             raise RequestRateError(
-                f"request {request.request_id}: asks for {excess}; nothing was sent: "
-                "ask for fewer samples, wait, or raise max_share"
+                f"request {request.request_id}: asks for {excess}, above max_share "
+                f"{self.max_share:.0%}; nothing was sent: ask for fewer samples, wait, "
+                "or raise max_share"
             )
         if self.max_delta is None:
             return
@@ -148,5 +148,5 @@ def add_screening_advice(outcome: "Outcome") -> "Outcome":
     excess = Screening().describe_excess(outcome.run, outcome.request)
     if not excess or outcome.request.kind == "peer":
         return outcome
-    note = f"screening advises against requests like this one: {excess}"
+    note = f"this request is large, which may cost accuracy: {excess}"
     return replace(outcome, notes=(*outcome.notes, note))

@@ -30,6 +30,8 @@ class SearchScale:
         strong_convexity: The model's ``l2`` if it is convex, and otherwise 0.
         closed_form: Whether the model is a ``ridge-head``, which needs no solver.
         max_cost: The budget as a fraction of the gradients of ``retrain``, or None.
+            Of several limits, it is the lowest.
+        classifies: Whether the model is scored by its accuracy.
 
     Example:
         >>> from dfl_unlearn import SearchScale
@@ -44,6 +46,7 @@ class SearchScale:
     strong_convexity: float = 0.0
     closed_form: bool = False
     max_cost: float | None = None
+    classifies: bool = False
 
     def affordable(self, total: float, share: float = 1.0) -> SearchValues:
         """Return a range of counts, e.g. of rounds, that the budget pays for.

@@ -10,7 +10,9 @@ from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run_events import Source
 
 Check = Literal["check", "check_model", "check_network", "check_training"]
-Query = Literal["chosen_options", "held", "predicted_shift", "why_not"]
+Query = Literal[
+    "chosen_options", "held", "predicted_shift", "stronger_setting", "why_not"
+]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -142,6 +142,9 @@ def local_protocols():
             named = AtPeer.for_network(name)
             if named.budget.max_steps:
                 named = replace(named, budget=Budget(max_steps=2))
+            if name == "salun":
+                stretched = replace(named, target_forget_accuracy=0.03)
+                yield NAMED[name], "named salun with a target", stretched
             yield NAMED[name], "" if name == "dual-optim" else f"named {name}", named
         protocol = AtPeer(method=method)
         if not hasattr(method, "claim") and name != "fine-tune":

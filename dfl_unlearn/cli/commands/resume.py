@@ -1,10 +1,12 @@
-"""``dfl-unlearn resume``: resume a run."""
+"""``dfl-unlearn resume``: resume a run or a sweep."""
 
+from dataclasses import replace
 from typing import Annotated
 
 import typer
 
 from dfl_unlearn._core.validate import strip_control_chars
+from dfl_unlearn.cli.commands.sweep import run_and_print_sweep
 from dfl_unlearn.cli.locate_and_run import (
     RayOptions,
     execution_from_options,
@@ -34,6 +36,7 @@ from dfl_unlearn.cli.output import (
     print_paragraph,
     print_results_path,
 )
+from dfl_unlearn.errors import InvalidArgumentError
 
 
 def resume(
@@ -72,11 +75,12 @@ def resume(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Resume an interrupted run, or train a finished one for more rounds.
+    """Resume an interrupted run or sweep, or train a finished run for more rounds.
 
     For an experiment, this also completes its requests, metrics and HTML report. The
     result has the same digest as an uninterrupted run. Examples: [bold]dfl-unlearn
     resume demo[/bold], [bold]dfl-unlearn resume ring --rounds 400 --engine ray[/bold].
+    A sweep runs its missing and failed cases, --workers of them in parallel.
     """
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.engine.config import ExecutionConfig
@@ -85,6 +89,33 @@ def resume(
     from dfl_unlearn.simulation.simulator import resume as resume_run
 
     folder = find_run_folder(run_name)
+    if (folder / "sweep.json").is_file():
+        from dfl_unlearn.experiment.sweeps.plan_file import stored_sweep
+
+        options = {
+            "--rounds": rounds,
+            "--drop-line": drop_line,
+            "--replay": replay or None,
+        }
+        for name, value in options.items():
+            if value is not None:
+                raise InvalidArgumentError(
+                    f"{name}: must be left out for a sweep, got {value}; give the "
+                    "folder of one of its cases instead"
+                )
+        sweep = stored_sweep(folder)
+        base = sweep.tables | {"execution": {"allow_large": allow_large}}
+        run_and_print_sweep(
+            replace(sweep, base=base),
+            folder=folder,
+            jobs=1 if engine == "inline" else workers,
+            retry_failed=True,
+            engine="ray" if engine == "ray" else "processes",
+            max_graph_mb=max_graph_mb,
+            ray_address=ray_address,
+            ray_allow_remote=ray_allow_remote,
+        )
+        return
     if drop_line is not None:
         kept = RunFolder(folder).drop_line(drop_line)
         print_info(f"line {drop_line} was removed; its content is saved in {kept.name}")

@@ -209,6 +209,7 @@ def run_and_print_sweep(
     share: bool = True,
     ray_address: str | None = None,
     ray_allow_remote: bool = False,
+    folder: Path | None = None,
 ) -> None:
     """Run a sweep in its folder and print the result.
 
@@ -220,7 +221,8 @@ def run_and_print_sweep(
 
     one_of(("processes", "ray"), **{"--engine": engine})
     how: Literal["processes", "ray"] = "ray" if engine == "ray" else "processes"
-    folder = runs_root(common.runs) / sweep.name
+    name = sweep.name if folder is None else display_path(folder)
+    folder = folder or runs_root(common.runs) / sweep.name
     began = time.monotonic()
     try:
         run_sweep(
@@ -253,14 +255,15 @@ def run_and_print_sweep(
         )
         _print_notes(view)
         print_info(f"Tables: {display_path(folder / 'table.csv')}, table.parquet")
-        print_info(f"Next: dfl-unlearn report {strip_control_chars(sweep.name)}")
+        print_info(f"Next: dfl-unlearn report {strip_control_chars(name)}")
         print_results_path(folder, page=(folder / "report.html").is_file())
     for traceback in dict.fromkeys(f.traceback for f in failed if f.traceback):
         print_error(traceback.rstrip())
     for failure in failed:
         print_error(f"failed: {failure}")
     if failed:
-        print_error("try again with: --retry-failed")
+        if not retry_failed:
+            print_error("try again with: --retry-failed")
         sys.exit(failed[0].exit_code)
     if missing := sum(case.status != "done" for case in view.cases):
         print_error(f"{missing} cases are missing; repeat the command to run them")

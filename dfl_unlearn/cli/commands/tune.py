@@ -38,8 +38,12 @@ def tune(
     protocols: shared.Protocols = None,
     trials: Annotated[int, typer.Option(help="Trials per protocol.")] = 16,
     max_cost: Annotated[
-        float | None,
-        typer.Option(help="Most gradients, as a fraction of retraining's, e.g. 0.2."),
+        str | None,
+        typer.Option(
+            metavar="LIMITS",
+            help="Most gradients, as a fraction of retraining's, e.g. 0.2; or e.g. "
+            "gradients=0.5,bytes=0.5,time=0.5.",
+        ),
     ] = None,
     space: Annotated[
         list[str] | None,
@@ -92,7 +96,8 @@ def tune(
     own = {"name": f"{table['name']}-tune"} if "name" in table else {}
     name = shared.folder_name(name, own, "tune")
     arguments = shared.arguments_of(table, seeds, metrics)
-    arguments |= {"trials": trials, "max_cost": max_cost, "space": _parse_space(space)}
+    arguments |= {"trials": trials, "space": _parse_space(space)}
+    arguments["max_cost"] = None if max_cost is None else _parse_budget(str(max_cost))
     arguments |= {"objective": objective, "direction": direction}
     arguments |= {"peers": peers, "engine": engine, "progress": not common.quiet}
     arguments |= {"ray_address": ray_address, "ray_allow_remote": ray_allow_remote}
@@ -127,6 +132,19 @@ def tune(
         size = "" if peers is None else f" --peers {peers}"
         file = shlex.quote(str(display_path(best)))
         print_info(f"Next: dfl-unlearn benchmark {file}{size}")
+
+
+def _parse_budget(text: str) -> float | dict[str, float]:
+    limits = (part.partition("=") for part in text.split(","))
+    try:
+        return (
+            {k.strip(): float(x) for k, _, x in limits} if "=" in text else float(text)
+        )
+    except ValueError:
+        raise InvalidArgumentError(
+            f"--max-cost: must be a number or named limits, got {safe_repr(text)}; "
+            "e.g. 0.2 or gradients=0.5,bytes=0.5,time=0.5"
+        ) from None
 
 
 def _parse_space(entries: list[str] | None) -> dict[str, dict[str, Any]]:

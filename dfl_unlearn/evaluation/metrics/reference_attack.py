@@ -1,5 +1,7 @@
 """Membership inference that is calibrated with the retrained reference."""
 
+import math
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -8,7 +10,7 @@ from dfl_unlearn._core.stats import auc
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import true_class_log_odds
-from dfl_unlearn.evaluation.nonmembers import matched_nonmembers
+from dfl_unlearn.evaluation.nonmembers import loss_attack_samples, matched_nonmembers
 
 
 @metrics.register("mia-reference-auc")
@@ -28,6 +30,19 @@ def mia_reference_auc(view: EvaluationView) -> Tensor:
     members = len(matched_nonmembers(view).members)
     areas = auc(*np.split(np.nan_to_num(scores), [members], axis=1))
     return torch.from_numpy(np.where(finite, areas, np.nan))
+
+
+@metrics.register("auc-chance-margin")
+@measures(unit="", set="forget", default=False, common=True)
+def auc_chance_margin(view: EvaluationView) -> Tensor:
+    """Distance from 0.5 within which chance keeps 95 % of membership attacks' AUCs.
+
+    If k members and m non-members come from one distribution, the Mann-Whitney
+    statistic has the variance (k + m + 1) / (12 k m).
+    """
+    k, m = map(len, loss_attack_samples(view) or ((), ()))
+    variance = (k + m + 1) / (12 * k * m) if k * m else math.nan
+    return torch.tensor(1.96 * math.sqrt(variance), dtype=torch.float64)
 
 
 def _log_odds(view: EvaluationView) -> Tensor:

@@ -38,6 +38,8 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     GRADED,
     REFERENCE_ATTACK,
 )
+from dfl_unlearn.reporting.results.default_attack import CHANCE
+from dfl_unlearn.reporting.results.matching_retraining import KEPT
 from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan
 from dfl_unlearn.reporting.results.sweep_view import PLAN
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR_PROTOCOL
@@ -127,7 +129,8 @@ def benchmark(
     or a list of these. Every combination is a case of a sweep; cases share their
     training and retraining. A protocol that does not apply, or whose solver fails, gets
     a note with the reason. With several seeds, the best mean of a column is marked,
-    together with all that Welch's t-test cannot tell from it.
+    together with percentages within one point of it. For a backdoor or a class, the
+    table then says whether each protocol matches retraining.
 
     Args:
         topology: The communication graphs, as ``simulate`` takes them. ``single`` is
@@ -272,7 +275,7 @@ def _standard_metrics(
     folder: str | Path | None, objects: Iterable[object]
 ) -> list[str]:
     """Return the metrics to measure; a folder keeps its own, which name its cases."""
-    standard = [*FRAME_METRICS, CLASS, REFERENCE_ATTACK]
+    standard = [*FRAME_METRICS, CLASS, REFERENCE_ATTACK, KEPT, CHANCE]
     if any(map(lacks_values, objects)):
         standard += GRADED
     if folder is None or not Path(folder, PLAN).is_file():

@@ -9,6 +9,7 @@ from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import to_json, write_file
+from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.files.filesystem import folder_entries
 from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.data.datasets import is_table
@@ -31,7 +32,12 @@ from dfl_unlearn.reporting.results.sweep_cases import (
 )
 from dfl_unlearn.reporting.results.sweep_view import PLAN, shown
 from dfl_unlearn.simulation.training_cache.shared_training_index import INDEX
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, active_release
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_3,
+    VERSION_0_4,
+    active_release,
+    algorithms_of,
+)
 
 _RESOLVED = {each.name for each in fields(Experiment)} - {"events"}
 """Keys of a base that has been filled with all defaults."""
@@ -101,8 +107,36 @@ def serialize_plan(
             for c in cases
         ],
     }
+    if algorithms > VERSION_0_4:  # defaults can depend on the values of the axes
+        plan["given"] = {k: x for k, x in sweep.tables.items() if k != "execution"}
     to_json(PLAN, plan)  # rejects non-JSON values before anything is written
     return plan
+
+
+def stored_sweep(root: Path) -> Sweep:
+    """Return the sweep of a folder, without its settings of execution.
+
+    Raises:
+        ConfigMismatchError: If its cases cannot be built from the folder alone.
+    """
+    plan = read_sweep_plan(root)
+    with reraise_as_corruption(root / PLAN):
+        base = dict(plan.get("given") or plan["base"])
+        base.pop("execution", None)  # a file must never name other machines for us
+        shared = {key: plan[key] for key in ("axes", "mode", "seeds", "name")}
+        sweep = Sweep(base=base, samples=plan.get("samples"), **shared)
+    reason = "other cases from its stored settings"
+    try:
+        with algorithms_of(algorithms_of_sweep(root)):
+            cases = with_folder_version_defaults(root, sweep).cases()
+        if {case.name for case in cases} == {one["case"] for one in plan["cases"]}:
+            return sweep
+    except DflUnlearnError as error:
+        reason = str(error)
+    raise ConfigMismatchError(
+        f"{root}: must describe its sweep without Python objects, got {reason}; repeat "
+        "the program or command that began it"
+    )
 
 
 def write_plan(root: Path, plan: Mapping[str, Any]) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.stated_options import written_members
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.experiment.sweeps.user_code_digest import (
     Digester,
@@ -75,7 +76,7 @@ class ReleasedDigester(Digester):
 
     def members(self, kind: type) -> dict[str, Any]:
         """Return a class's members, with generated methods for the earlier fields."""
-        members = dict(vars(kind))
+        members = written_members(kind)
         if not is_dataclass(kind) or not (later := self._later_fields(kind)):
             return members
         earlier = _without_fields(kind, later)

@@ -45,19 +45,24 @@ from dfl_unlearn.experiment.sweeps.search_design import (
 )
 from dfl_unlearn.experiment.sweeps.tune_result import TuneResult
 from dfl_unlearn.experiment.sweeps.tune_trials import (
+    COST_FIELDS,
+    MaxCost,
     ProtocolSearch,
     TrialReader,
+    cost_limits,
 )
 from dfl_unlearn.experiment.sweeps.workers_argument import suggesting_jobs
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.reporting.results.comparison_rows import Column
+from dfl_unlearn.reporting.results.matching_retraining import KEPT
 from dfl_unlearn.simulation.simulator import plan_training, samples_per_round
-from dfl_unlearn.unlearning.algorithm_release import algorithms_of
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
 from dfl_unlearn.unlearning.contracts import (
     UnlearningProtocol,
     format_settings,
     label_of,
 )
+from dfl_unlearn.unlearning.forgetting_note import CLASS, TRIGGER
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 
@@ -74,7 +79,7 @@ def tune(
     request: Any,
     protocols: Any = USUAL,
     trials: int = 16,
-    max_cost: float | None = None,
+    max_cost: MaxCost = None,
     space: Mapping[str, SearchSpace] | None = None,
     objective: Any = "gap",
     direction: Direction | None = None,
@@ -96,6 +101,8 @@ def tune(
     through its search space. A fifth of each peer's samples is held out of training and
     takes the place of the test set, which is never read. The objective is averaged over
     all settings and seeds. No trial with a weaker guarantee than the first is chosen.
+    With the gap, neither is one that another beats by over a point of accuracy while
+    forgetting as well; of the gaps within half a point of the best, the cheapest wins.
 
     Args:
         topology: As in ``benchmark``.
@@ -106,7 +113,8 @@ def tune(
         trials: Trials per protocol. More trials extend a folder.
         max_cost: The budget in every setting, as a fraction of the gradients of
             ``retrain``, without preparation. The declared ranges are fitted to it, for
-            the first setting. None sets no limit.
+            the first setting. ``{"gradients": 0.5, "bytes": 0.5, "time": 0.5}`` also
+            limits the bytes and the simulated time. None sets no limit.
         space: Protocol's name -> hyperparameter -> a list of choices, or a range such
             as ``{"low": 0.01, "high": 1.0, "log": True}``. It replaces that entry of
             the protocol's ``search_space``; a list of one value fixes it. Epsilon and
@@ -146,9 +154,7 @@ def tune(
         >>> table = benchmark(**setting, protocols=tuned.best, seeds=[1])
     """
     validate.integer(trials=trials, at_least=1, at_most=10_000)
-    if max_cost is not None:
-        why = "a fraction of retraining's gradients, e.g. 0.2"
-        validate.number(max_cost=max_cost, above=0, at_most=10, why=why)
+    _check_budget(max_cost)
     tables = ObjectTables({})
     named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
     release = _release_of(folder)
@@ -164,6 +170,9 @@ def tune(
     measured = rest["evaluation"]["metrics"] = [
         *dict.fromkeys(rest["evaluation"]["metrics"])
     ]
+    spares_accuracy = release > VERSION_0_4  # a stored tuning keeps its choice
+    if spares_accuracy:
+        rest["evaluation"]["optional"] = [KEPT, TRIGGER, CLASS]
     given = sweep_of_points(points, rest, tables.objects, seeds)
     check_settings(given)
     direction = _direction_of(measured[0], direction)
@@ -177,7 +186,9 @@ def tune(
             f"objective: must apply to data without classes, got {measured[0]!r}; use "
             "e.g. objective='parameter-distance'"
         )
-    scale = replace(splits[0].scale, max_cost=max_cost)
+    lowest = min(cost_limits(max_cost).values(), default=None)
+    classifies = all(split.scale.classifies for split in splits)
+    scale = replace(splits[0].scale, max_cost=lowest, classifies=classifies)
     with algorithms_of(release):
         spaces = [search_space_of(one, scale, space or {}) for one in chosen]
     designs = [candidates(*pair, trials) for pair in zip(chosen, spaces, strict=True)]
@@ -220,6 +231,7 @@ def tune(
         trials=trials,
         record=TuningRecord(seeds=tuple(given.seeds), data=tuple(names)),
         validation_samples=splits[0].validation_samples,
+        spares_accuracy=spares_accuracy and measured[0] in _GAPS,
     )
 
 
@@ -289,6 +301,10 @@ class _Split:
                 learning_rate=config.local.learning_rate,
                 strong_convexity=model.l2 if model.convex else 0.0,
                 closed_form=isinstance(model, RidgeHead),
+                classifies=all(
+                    each.data.num_classes and each.model.own_score is None
+                    for each, _ in plans
+                ),
             ),
             retraining=Retrain(coupled=not private, seed_offset=int(private)),
         )
@@ -301,6 +317,15 @@ class _Split:
         points = [{**point, PROTOCOL: form} for point in self.points for form in forms]
         sweep = sweep_of_points(points, rest, self.objects, self.seed)
         return replace(sweep, name="tune")
+
+
+def _check_budget(max_cost: MaxCost) -> None:
+    why = "a fraction of retraining's gradients, e.g. 0.2, or {'bytes': 0.2}"
+    if isinstance(max_cost, Mapping) and not max_cost:
+        raise InvalidArgumentError(f"max_cost: must hold a limit, got {{}}; give {why}")
+    for name, limit in cost_limits(max_cost).items():
+        validate.one_of(tuple(COST_FIELDS), max_cost=name)
+        validate.number(max_cost=limit, above=0, at_most=10, why=why)
 
 
 def _release_of(folder: str | Path | None) -> int:

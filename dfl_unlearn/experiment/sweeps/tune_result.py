@@ -14,8 +14,10 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.evaluation.metrics import Direction
 from dfl_unlearn.experiment.sweeps.search_design import edge_of
 from dfl_unlearn.experiment.sweeps.tune_trials import (
+    MaxCost,
     ProtocolSearch,
     TuningTrial,
+    cost_limits,
 )
 from dfl_unlearn.reporting.results.comparison_rows import Column, format_guarantee
 from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
@@ -23,6 +25,7 @@ from dfl_unlearn.reporting.results.figure_data.gap_against_cost import (
     CostPoint,
     best_at_each_cost,
 )
+from dfl_unlearn.reporting.results.matching_retraining import ACCURACY_MARGIN
 from dfl_unlearn.reporting.results.missing_results import missing_note
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
@@ -38,6 +41,7 @@ _BEST = {
     "higher": "highest",
     "retrained": "smallest distance from the retrained model's",
 }
+_SAME_GAP = 0.005
 _AT_THE_BUDGET = 0.7  # from this fraction of it, a larger count would hardly fit
 
 
@@ -56,6 +60,7 @@ class TuneResult:
         record: The seeds and the names of the datasets.
         validation_samples: Their number, in the first setting.
         retrained: The objective of ``retrain``.
+        spares_accuracy: Whether accuracy and cost take part in the choice.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, tune
@@ -68,11 +73,12 @@ class TuneResult:
     searches: tuple[ProtocolSearch, ...]
     objective: Column
     direction: Direction
-    max_cost: float | None
+    max_cost: MaxCost
     trials: int
     record: TuningRecord
     validation_samples: int
     retrained: float
+    spares_accuracy: bool = False
 
     @property
     def best(self) -> list[UnlearningProtocol]:
@@ -98,7 +104,8 @@ class TuneResult:
             The columns ``method``, ``trial`` (from 1), ``settings`` (the values from
             the search space), ``objective``, each metric, ``cost`` and ``preparation``
             (fractions of retraining's gradients), ``claim``, ``eligible``, ``chosen``
-            and ``reason``.
+            and ``reason``; then ``validation-accuracy``, ``signal-left``, and ``bytes``
+            and ``simulated-time`` as fractions of retraining's.
         """
         import pandas as pd
 
@@ -115,6 +122,10 @@ class TuneResult:
                 "eligible": any(trial is t for t in search.within(self.max_cost)),
                 "chosen": trial is self._choice(search),
                 "reason": trial.reason,
+                "validation-accuracy": trial.accuracy,
+                "signal-left": trial.left,
+                "bytes": trial.bytes,
+                "simulated-time": trial.time,
             }
             for search in self.searches
             for number, trial in enumerate(search.trials, 1)
@@ -168,7 +179,14 @@ class TuneResult:
         """Return the best trial within the budget, and of equal ones the first."""
         sign = -1 if self.direction == "higher" else 1
         eligible = search.within(self.max_cost)
-        return min(eligible, key=lambda trial: sign * trial.objective, default=None)
+        if not (self.spares_accuracy and eligible):
+            return min(eligible, key=lambda trial: sign * trial.objective, default=None)
+        # The gap also punishes an accuracy above retraining's, and so rewards damage.
+        intact = [t for t in eligible if not any(other.beats(t) for other in eligible)]
+        intact.sort(key=lambda trial: sign * trial.objective)
+        best = intact[0].objective
+        close = [t for t in intact if abs(t.objective - best) <= _SAME_GAP]
+        return min(close, key=lambda trial: trial.share_of(self.max_cost))
 
     def _claim(self, search: ProtocolSearch, trial: TuningTrial) -> str:
         lowered = trial.claim in CLAIMED and len(search.trials) > 1
@@ -178,6 +196,9 @@ class TuneResult:
         def score(trial: TuningTrial) -> str:
             return self.objective.format_value(trial.objective).removesuffix(" %")
 
+        accuracies = (t.accuracy for search in self.searches for t in search.trials)
+        scored = any(map(math.isfinite, accuracies))
+        others = [kind for kind in cost_limits(self.max_cost) if kind != "gradients"]
         rows, chosen = [], {}
         for search in self.searches:
             if (trial := self._choice(search)) is None:
@@ -189,19 +210,23 @@ class TuneResult:
             given, tuned, preparation = (_percent(cost) for cost in costs)
             counts = map(str, (len(search.trials), len(search.within(self.max_cost))))
             guarantee = format_guarantee(claim, trial.epsilon, ())
-            row = *counts, score(first), given, score(trial), tuned, preparation
-            rows.append([search.name, *row, guarantee])
+            row = [*counts, score(first), given, score(trial), tuned]
+            row += [_percent(first.accuracy), _percent(trial.accuracy)] * scored
+            row += [_percent(trial.costs[kind]) for kind in others]
+            rows.append([search.name, *row, preparation, guarantee])
             chosen[search.name] = format_settings_line(trial.values) or "as given"
         unit = " (%)" * (self.objective.unit == "fraction")
         name = self.objective.metric
-        budget = f" at a cost of at most {100 * (self.max_cost or 0):g} %"
-        budget *= self.max_cost is not None
+        budget = self._format_costs(cost_limits(self.max_cost), "g")
+        budget = budget and f" at a cost of at most {budget}"
         seeds = ", ".join(map(str, self.record.seeds))
         return TextTable(
             head=[
                 *("", "trials", "eligible"),
                 *(f"default {name}{unit}", "default cost (%)"),
                 *(f"tuned {name}{unit}", "tuned cost (%)"),
+                *("default accuracy (%)", "tuned accuracy (%)") * scored,
+                *(f"tuned {kind} (%)" for kind in others),
                 *("preparation (%)", "guarantee"),
             ],
             sections=[(f"Tuned for the {_BEST[self.direction]} {name}{budget}", rows)],
@@ -216,15 +241,30 @@ class TuneResult:
             best=[()],
         )
 
+    def _format_costs(self, costs: Mapping[str, float], style: str) -> str:
+        """Format those costs that the budget limits."""
+        named = isinstance(self.max_cost, Mapping)
+        return ", ".join(
+            f"{100 * costs[kind]:{style}} %" + f" of the {kind}" * named
+            for kind in cost_limits(self.max_cost)
+        )
+
     def _notes(self, search: ProtocolSearch) -> Iterator[str]:
         name, trial = search.name, self._choice(search)
         if not search.comparable:
             yield missing_note(name, search.trials[0].reason)
             return
         if trial is None:
-            least = _percent(min(one.cost for one in search.comparable))
-            yield f"{name} is left out: its cheapest trial costs {least} %."
+            cheapest = min(search.comparable, key=lambda t: t.share_of(self.max_cost))
+            least = self._format_costs(cheapest.costs, ".1f")
+            yield f"{name} is left out: its cheapest trial costs {least}."
             return
+        if trial.accuracy < search.trials[0].accuracy - ACCURACY_MARGIN:
+            yield (
+                f"{name}: tuning lowers the accuracy from "
+                f"{_percent(search.trials[0].accuracy)} % to "
+                f"{_percent(trial.accuracy)} %; see to_frame() for more accurate trials."
+            )
         if trial.reason:
             yield f"In some settings, {missing_note(name, trial.reason)}"
         if len(search.trials) < self.trials and not isinstance(trial.protocol, Retrain):
@@ -236,7 +276,7 @@ class TuneResult:
         for key, value in trial.values.items():
             edge = edge_of(search.space[key], value)
             counts_work = edge == "high" and isinstance(value, int)
-            if counts_work and trial.cost >= _AT_THE_BUDGET * (self.max_cost or 1.0):
+            if counts_work and trial.share_of(self.max_cost) >= _AT_THE_BUDGET:
                 continue
             least_count = edge == "low" and isinstance(value, int) and value in (0, 1)
             if edge and not least_count:

@@ -15,6 +15,13 @@ from dfl_unlearn.experiment.sweeps.objects_to_config import protocol_table
 from dfl_unlearn.experiment.sweeps.search_design import Candidate
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
 from dfl_unlearn.reporting.results.benchmark_trials import Trial
+from dfl_unlearn.reporting.results.matching_retraining import (
+    ACCURACY_MARGIN,
+    KEPT,
+    LEFT_MARGIN,
+    excess,
+    signal_metric,
+)
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.cost import Cost
@@ -22,6 +29,20 @@ from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 _Setting = tuple[object, ...]
 """Seed, request, and the value on each other axis."""
+MaxCost = float | Mapping[str, float] | None
+COST_FIELDS = {
+    "gradients": "gradient_evaluations",
+    "bytes": "payload_bytes",
+    "time": "simulated_seconds",
+}
+"""The costs that a budget can limit."""
+
+
+def cost_limits(max_cost: MaxCost) -> Mapping[str, float]:
+    """Return a budget by the keys of ``COST_FIELDS``; a number limits the gradients."""
+    if max_cost is None:
+        return {}
+    return max_cost if isinstance(max_cost, Mapping) else {"gradients": max_cost}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +61,11 @@ class TuningTrial:
         preparation: The same for the gradients that precede any request.
         claim: Its weakest certificate status.
         epsilon: Its largest guaranteed epsilon, or 0.
+        bytes: Like ``cost``, for the bytes sent.
+        time: Like ``cost``, for the simulated time.
+        accuracy: The mean accuracy on the kept classes; NaN if it was not measured.
+        left: How far a backdoor's or class's score exceeds retraining's, at least 0.
+            For other requests it is NaN, unless the result is exact.
     """
 
     protocol: UnlearningProtocol
@@ -53,6 +79,25 @@ class TuningTrial:
     preparation: float = math.nan
     claim: str = ""
     epsilon: float = 0.0
+    bytes: float = math.nan
+    time: float = math.nan
+    accuracy: float = math.nan
+    left: float = math.nan
+
+    @property
+    def costs(self) -> dict[str, float]:
+        """The costs by the keys of a budget."""
+        return {"gradients": self.cost, "bytes": self.bytes, "time": self.time}
+
+    def share_of(self, max_cost: MaxCost) -> float:
+        """Return the largest fraction that it uses of a limit, or else ``cost``."""
+        limits = cost_limits(max_cost)
+        return max((self.costs[k] / limits[k] for k in limits), default=self.cost)
+
+    def beats(self, other: "TuningTrial") -> bool:
+        """Return whether it is clearly more accurate, and forgets about as well."""
+        is_better = self.accuracy > other.accuracy + ACCURACY_MARGIN
+        return is_better and self.left <= other.left + LEFT_MARGIN
 
 
 class TrialReader:
@@ -75,14 +120,14 @@ class TrialReader:
         for trial in (t for table in tables for b in table.blocks for t in b.trials):
             key = to_json("protocol", trial.case.point[PROTOCOL])
             self._trials.setdefault(key, []).append(trial)
-        self._retraining: dict[_Setting, int] = {}
+        self._retraining: dict[_Setting, Cost] = {}
         for trial in self._of(retraining):
             if not trial.attempt:
                 raise UnsupportedRequestError(
                     "tune: needs the result of retrain as its reference, got "
                     f"{trial.reason}"
                 )
-            self._retraining[_setting_of(trial)] = max(1, _gradients(trial, "cost"))
+            self._retraining[_setting_of(trial)] = Cost(**trial.record["cost"])
 
     def read(self, candidate: Candidate) -> TuningTrial:
         """Return a candidate's results."""
@@ -110,6 +155,10 @@ class TrialReader:
             preparation=max(self._relative(trial, "preparation") for trial in done),
             claim=min((attempt.claim for attempt in attempts), key=CLAIMS.index),
             epsilon=max((b for b in bounds if isinstance(b, int | float)), default=0.0),
+            bytes=max(self._relative(trial, "cost", "bytes") for trial in done),
+            time=max(self._relative(trial, "cost", "time") for trial in done),
+            accuracy=fmean(t.scores["after"].get(KEPT, math.nan) for t in done),
+            left=_mean_left(done),
         )
 
     def _of(self, protocol: UnlearningProtocol) -> list[Trial]:
@@ -122,8 +171,11 @@ class TrialReader:
         )
         return abs(value - retrained) if self._direction == "retrained" else value
 
-    def _relative(self, trial: Trial, part: str) -> float:
-        return _gradients(trial, part) / self._retraining[_setting_of(trial)]
+    def _relative(self, trial: Trial, part: str, kind: str = "gradients") -> float:
+        """Return a trial's ``cost`` or ``preparation`` as a fraction of retraining."""
+        spent = getattr(Cost(**trial.record.get(part) or {}), COST_FIELDS[kind])
+        unit = getattr(self._retraining[_setting_of(trial)], COST_FIELDS[kind])
+        return float(spent / (unit or 1))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,11 +193,11 @@ class ProtocolSearch:
         complete = [t for t in self.trials if t.settings and t.settings == settings]
         return tuple(t for t in complete if not _is_weaker(t, complete[0]))
 
-    def within(self, max_cost: float | None) -> list[TuningTrial]:
+    def within(self, max_cost: MaxCost) -> list[TuningTrial]:
         """Return the comparable trials that keep a budget; ``retrain`` needs none."""
         if max_cost is None or isinstance(self.trials[0].protocol, Retrain):
             return list(self.comparable)
-        return [t for t in self.comparable if t.cost <= max_cost * (1 + 1e-9)]
+        return [t for t in self.comparable if t.share_of(max_cost) <= 1 + 1e-9]
 
 
 def _is_weaker(trial: TuningTrial, first: TuningTrial) -> bool:
@@ -155,10 +207,16 @@ def _is_weaker(trial: TuningTrial, first: TuningTrial) -> bool:
     return bool(first.epsilon) and trial.epsilon > first.epsilon * (1 + 1e-6)
 
 
-def _gradients(trial: Trial, part: str) -> int:
-    """Return the gradients of a trial's ``cost`` or ``preparation``."""
-    spent = trial.record.get(part)
-    return Cost(**spent).gradient_evaluations if spent else 0
+def _mean_left(trials: Sequence[Trial]) -> float:
+    """Return ``TuningTrial.left``, over the settings in which it is known."""
+    known = []
+    for trial in trials:
+        if trial.attempt and trial.attempt.claim == "exact":
+            known.append(0.0)
+        elif signal := signal_metric([trial.scores]):
+            # A score below retraining's shows damage, not better forgetting.
+            known.append(max(excess(trial.scores, signal), 0.0))
+    return fmean(known) if known else math.nan
 
 
 def _setting_of(trial: Trial) -> _Setting:

@@ -31,6 +31,7 @@ from torch.nn.parameter import is_lazy
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.settings_serialization import field_default
+from dfl_unlearn._core.stated_options import written_members
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import find
 from dfl_unlearn.models.flat import FlatModel
@@ -148,7 +149,9 @@ class Digester:
 
     def members(self, kind: type) -> dict[str, Any]:
         """Return a user's class members; its own fields replace generated methods."""
-        members = {k: x for k, x in vars(kind).items() if not is_generated(x)}
+        members = {
+            k: x for k, x in written_members(kind).items() if not is_generated(x)
+        }
         if is_dataclass(kind):
             ours = our_fields(kind)
             members["own fields"] = [

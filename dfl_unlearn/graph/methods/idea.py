@@ -9,8 +9,9 @@ that of doing nothing: 0.20 against 16 on the karate club.
 
 import math
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
@@ -60,6 +61,11 @@ class Idea:
     )
     backbones: ClassVar[frozenset[str]] = frozenset({"sgc", "gcn", "gat"})
     claim: ClassVar[Literal["certified"]] = "certified"
+    # The default step aims at the minimum of the owner's loss, not the network's.
+    network_settings: ClassVar[Mapping[str, Any]] = {
+        "step": InfluenceStep(),
+        "release": None,
+    }
 
     def __post_init__(self) -> None:
         """Check the fields."""

@@ -60,9 +60,9 @@ def plot(
     Args:
         source: A run, one or more outcomes, a comparison, a view, a sweep, a benchmark,
             the folder of a run or sweep, or the result of ``influence``.
-            ``accuracy-bytes`` also accepts several runs or run folders, as a list or a
-            dictionary keyed by label. So does ``topology``, also with traces; it draws
-            them in the same rounds and on one colour scale.
+            ``accuracy`` and ``accuracy-bytes`` also accept several runs or run folders,
+            as a list or a dictionary keyed by label. So does ``topology``, also with
+            traces; it draws them in the same rounds and on one colour scale.
         name: For a run: ``comparison``, ``recovery``, ``topology``, ``influence-hops``,
             ``influence-heatmap``, ``influence-front``, ``accuracy``, ``consensus``,
             ``accuracy-bytes``, ``methods``, ``dilution``, ``pairwise-epsilon``,

@@ -13,7 +13,10 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import draw_topologies
-from dfl_unlearn.reporting.plots.training import draw_accuracy_vs_bytes
+from dfl_unlearn.reporting.plots.training import (
+    draw_accuracy_of_runs,
+    draw_accuracy_vs_bytes,
+)
 from dfl_unlearn.reporting.results.figure_data.influence import InfluenceView
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import where_with_protocols
 from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
@@ -126,12 +129,13 @@ def resolve_drawing_function(
         protocols = [protocols] if isinstance(protocols, str) else protocols
         validate.of_type((list, tuple), why="e.g. ['retrain']", protocols=protocols)
     if (
-        name in (None, "accuracy-bytes")
+        name in (None, "accuracy", "accuracy-bytes")
         and (runs := _as_labelled_runs(source)) is not None
     ):
         _refuse("several runs", "give fewer runs", protocols=protocols, mode=mode)
-        _check_options(draw_accuracy_vs_bytes, "accuracy-bytes", options)
-        return lambda figure: draw_accuracy_vs_bytes(runs, figure)
+        draw = draw_accuracy_of_runs if name == "accuracy" else draw_accuracy_vs_bytes
+        _check_options(draw, name or "accuracy-bytes", options)
+        return lambda figure: draw(runs, figure)
     if name == "topology" and _lists_networks(source):
         _refuse("several topologies", "leave it out", protocols=protocols)
         _check_options(draw_topologies, name, options)

@@ -50,6 +50,7 @@ from dfl_unlearn.reporting.results.figure_data.training import (
     label_by_trainer,
     score_curves_on_test_set,
     score_vs_bytes_curves,
+    score_vs_rounds_curves,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
 
@@ -115,9 +116,8 @@ def accuracy_bytes(view: ResultsView, figure: Figure) -> None:
     draw_accuracy_vs_bytes(label_by_trainer([view.run]), figure)
 
 
-def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
-    """Draw ``accuracy-bytes`` with one line per run and a marker at its end."""
-    curves, first = score_vs_bytes_curves(runs), next(iter(runs.values()))
+def _draw_runs(curves: Sequence[Series], first: TrainedRun, figure: Figure) -> Axes:
+    """Draw one line per run with a marker at its end, and the axis of their score."""
     width, narrow = width_and_panel_stacking(figure)
     resize(figure, width, scale_length_to_font(2.3 if narrow else 2.9))
     axes = figure.subplots()
@@ -130,16 +130,35 @@ def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> No
             label=escape_without_truncating(curve.name),
             markevery=last,
         )[0].set(**look)
+    axes.set_ylabel(first.rising_score)
+    if first.score == "accuracy":
+        percent_axis(axes)
+    axes.grid(axis="y")
+    return axes
+
+
+def draw_accuracy_of_runs(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
+    """Draw ``accuracy`` for several runs."""
+    curves = score_vs_rounds_curves(runs)
+    axes = _draw_runs(curves, next(iter(runs.values())), figure)
+    axes.set_xlabel("round")
+    axes.locator_params(axis="x", integer=True, steps=[1, 2, 5, 10])
+    add_title(figure, "Mean over peers during training")
+    legend_below(figure, list(axes.lines))
+    keep_rows(figure, lambda: series_rows(curves, "round", "mean"))
+
+
+def draw_accuracy_vs_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
+    """Draw ``accuracy-bytes`` for one or more runs."""
+    curves = score_vs_bytes_curves(runs)
+    axes = _draw_runs(curves, next(iter(runs.values())), figure)
     if suits_log_axis(np.concatenate([curve.x for curve in curves])):
         log_axis(axes, "x", format_bytes)
     else:
         axes.set_xlim(0, max(1.05 * axes.dataLim.x1, 4))
         axes.locator_params(axis="x", nbins=4)
         axes.xaxis.set_major_formatter(lambda value, _: format_bytes(value))
-    axes.set(xlabel="bytes sent by all peers", ylabel=first.rising_score)
-    if first.score == "accuracy":
-        percent_axis(axes)
-    axes.grid(axis="y")
+    axes.set_xlabel("bytes sent by all peers")
     add_title(figure, "Mean over peers against communication cost")
     legend_below(figure, list(axes.lines))
     keep_rows(figure, lambda: series_rows(curves, "bytes", "mean"))

@@ -32,6 +32,7 @@ from dfl_unlearn.reporting.results.comparison_rows import CLASS, TRIGGER, Column
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
     PeerPanel,
+    chance_of_attack,
     panel_rows,
     unlearning_panels,
 )
@@ -101,7 +102,10 @@ class MetricScale:
         self.colours = colours.with_extremes(bad=_NO_VALUE, under=colours(0.0))
         self.caption = f"{column.title} at each peer"
         if colours is _TWO_SIDED:
-            self.caption += " (0.5 is chance, and does not exclude leakage)"
+            chance = chance_of_attack(column.metric, panels) or "0.5 is chance"
+            self.caption += (
+                f" ({chance.removeprefix('MIA AUC of ')}, and does not exclude leakage)"
+            )
         if any(panel.owners for panel in panels):
             self.caption += "; circled: owner of the forget set"
         if any(not np.isfinite(p.values[p.topology.members]).all() for p in panels):

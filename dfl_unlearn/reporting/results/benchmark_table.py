@@ -34,9 +34,11 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     shared_scores,
     text_table,
 )
+from dfl_unlearn.reporting.results.default_attack import suitable_attack
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_display_names,
 )
+from dfl_unlearn.reporting.results.matching_retraining import match_of, signal_metric
 from dfl_unlearn.reporting.results.missing_results import missing_note
 from dfl_unlearn.reporting.results.protocol_comparison import (
     PREPARATION,
@@ -53,7 +55,10 @@ from dfl_unlearn.reporting.results.sweep_table_export import frame_to_csv
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.results.table_export import ExportableTable
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
-from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
+from dfl_unlearn.reporting.results.weak_forgetting_warning import (
+    forgetting_note,
+    without_repeated_advice,
+)
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.tuned_settings import TUNING_SEED
@@ -122,7 +127,10 @@ class BenchmarkTable(ExportableTable):
             ``reason``. A metric that is not finite in some runs, such as
             ``rounds-to-recover``, also has the number of others in ``<name>-count``.
             ``best`` has the metrics in which the row is best or tied, joined by spaces.
-            Private runs add ``retained-epsilon``.
+            Private runs add ``retained-epsilon``. Several seeds of a backdoor or a
+            class add ``matches-retraining`` (``yes``, ``no`` or ``unclear``), and
+            the differences ``signal-left`` and ``accuracy-change``, with
+            half the width of their 90 % intervals under ``<name>-interval``.
         """
         import pandas as pd
 
@@ -140,8 +148,9 @@ class BenchmarkTable(ExportableTable):
             epsilon = math.nan if row.epsilon is None else row.epsilon
             record |= {"claim": row.claim, "epsilon": epsilon, "runs": row.runs}
             record |= row.privacy_columns
-            records.append(record | {"reason": row.reason, "best": " ".join(best)})
-        return pd.DataFrame(records)
+            record |= {"reason": row.reason, "best": " ".join(best)}
+            records.append(record | (row.match.columns() if row.match else {}))
+        return pd.DataFrame(records).fillna({"matches-retraining": ""})
 
     def recovery(self) -> "pd.DataFrame":
         """Return the recovery curves, with one row per run and round.
@@ -242,7 +251,24 @@ def _rows(trials: Sequence[Trial]) -> tuple[Row, ...]:
     before, again = (_reference_row(trials, world)[0] for world in REFERENCES)
     repeated = any(row.method == "retrain" and row.repeats(again) for row in tried)
     references = [before] if repeated else [before, again]
-    return (*(row for row in references if row.cells), *tried)
+    rows = (*(row for row in references if row.cells), *tried)
+    return tuple(_judged_rows(rows, [trial for trial in trials if trial.attempt]))
+
+
+def _judged_rows(rows: Sequence[Row], done: Sequence[Trial]) -> Iterator[Row]:
+    """Give the rows their attack and, with several seeds and a signal, their match."""
+    requests = list({(t.case.seed, t.request_id): t for t in done}.values())
+    signal = signal_metric([trial.scores for trial in requests])
+    attack = suitable_attack(done[0].kind if done else "", poisoned=signal == TRIGGER)
+    replicated = len({trial.case.seed for trial in done}) > 1
+    for row in rows:
+        own = [trial for trial in done if trial.method == row.method]
+        own = requests if row.world == "before" else own
+        match = None
+        if signal and replicated and own:
+            match = match_of(((t.case.seed, t.scores) for t in own), signal, row.world)
+            match = match._replace(complete=not row.reason)
+        yield replace(row, attack=attack, match=match)
 
 
 def _reference_row(trials: Sequence[Trial], world: World) -> tuple[Row, set[str]]:
@@ -343,19 +369,24 @@ def _dependence_notes(block: Block, *, titled: bool) -> Iterator[str]:
         yield f"{block.title}: " * titled + protocol_dependence_note(metric, means)
 
 
-def _forgetting_notes(block: Block, *, titled: bool) -> Iterator[str]:
-    """Yield a note for each method that forgot almost nothing in a setting."""
-    means = {row.method: row.scores for row in block.rows}
-    again = means.get("retrained") or means.get("retrain", {})
-    for row in (row for row in block.rows if row.world == "after"):
-        if note := forgetting_note(
-            row.method + f" ({block.title})" * titled,
-            row.claim,
-            before=means.get("before", {}),
-            after=means[row.method],
-            retrained=again,
-        ):
-            yield note
+def _forgetting_notes(blocks: Sequence[Block]) -> Iterator[str]:
+    """Yield one note for each method that forgot too little in some setting."""
+    notes: dict[str, list[str]] = {}
+    for block in blocks:
+        means = {row.method: row.scores for row in block.rows}
+        for row in (row for row in block.rows if row.world == "after"):
+            if note := forgetting_note(
+                row.method + f" ({block.title})" * (len(blocks) > 1),
+                row.claim,
+                before=means.get("before", {}),
+                after=row.scores,
+                retrained=means.get("retrained") or means.get("retrain", {}),
+            ):
+                notes.setdefault(row.method, []).append(note)
+    firsts = without_repeated_advice(own[0] for own in notes.values())
+    for note, own in zip(firsts, notes.values(), strict=True):
+        others = counted(len(own) - 1, "more setting")
+        yield note + f" This also concerns {others}." * (len(own) > 1)
 
 
 def _notes(blocks: Sequence[Block]) -> Iterator[str]:
@@ -391,7 +422,7 @@ def _notes(blocks: Sequence[Block]) -> Iterator[str]:
                 f"{row.reason}".replace("another is failed", "another failed")
             )
         yield from _dependence_notes(block, titled=len(blocks) > 1)
-        yield from _forgetting_notes(block, titled=len(blocks) > 1)
+    yield from _forgetting_notes(blocks)
     conditional = {
         trial.method: trial.attempt.certificate
         for block in blocks
@@ -399,8 +430,11 @@ def _notes(blocks: Sequence[Block]) -> Iterator[str]:
         if trial.attempt and trial.attempt.certificate
         if trial.attempt.claim == "certified_conditional"
     }
+    conditions: dict[str, list[str]] = {}
     for method, certificate in conditional.items():
-        yield from (f"{method}: {n}" for n in unproven_assumption_notes(certificate))
+        for note in dict.fromkeys(unproven_assumption_notes(certificate)):
+            conditions.setdefault(note, []).append(method)
+    yield from (f"{', '.join(names)}: {note}" for note, names in conditions.items())
     for method, costs in prepared.items():
         gradients = max(cost.gradient_evaluations for cost in costs)
         yield (

@@ -41,6 +41,7 @@ class Trial:
         method: The protocol's label, with the settings that tell it from others.
         group: Id of the request in the experiment; "" if the case has no results.
         request: Description of that request.
+        kind: Its kind, as the experiment names it.
         request_id: Id of the request executed; ``each-peer`` has one per peer.
         attempt: The attempt; None if there is a ``reason``.
         record: Its ``outcome.json``.
@@ -54,6 +55,7 @@ class Trial:
     method: str
     group: str = ""
     request: str = ""
+    kind: str = ""
     request_id: str = ""
     attempt: Attempt | None = None
     record: Mapping[str, Any] = field(default_factory=dict)
@@ -121,6 +123,7 @@ def _finished_trials(
     def of_request(name: str, **fields: Any) -> Trial:
         group = name if name in asked else name.rpartition(".")[0]
         words = _describe_request(asked[group]) if group in asked else name
+        fields["kind"] = asked[group]["kind"] if group in asked else ""
         group = group if group in asked else name
         return replace(blank, group=group, request=words, request_id=name, **fields)
 

@@ -17,17 +17,41 @@ from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.peer_answers import MOST_RETAINED
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.best_values import best_rows, competes
+from dfl_unlearn.reporting.results.default_attack import CHANCE, describe_chance
+from dfl_unlearn.reporting.results.default_attack import (
+    LOSS_ATTACK as LOSS_ATTACK,
+)
+from dfl_unlearn.reporting.results.default_attack import (
+    REFERENCE_ATTACK as REFERENCE_ATTACK,
+)
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
+from dfl_unlearn.reporting.results.matching_retraining import (
+    MATCH_CAPTION,
+    MATCH_TITLES,
+    Match,
+)
 from dfl_unlearn.reporting.results.seed_summaries import LARGEST, Cell
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
-from dfl_unlearn.reporting.results.ties import NOISE_FLOOR, describe_ties, with_ties
+from dfl_unlearn.reporting.results.ties import (
+    NOISE_FLOOR,
+    TIE_MARGIN,
+    describe_ties,
+    with_ties,
+)
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.forgetting_note import (
+    CLASS as CLASS,
+)
+from dfl_unlearn.unlearning.forgetting_note import (
+    CLEAR_DROP,
+)
+from dfl_unlearn.unlearning.forgetting_note import (
+    TRIGGER as TRIGGER,
+)
 
 Scores = Mapping[str, float]
 
-TRIGGER = "attack-success"
-CLASS = "test-accuracy-gone"
 FACTS = (
     "contains-others",
     "contains-owner",
@@ -35,9 +59,8 @@ FACTS = (
     "retain-contains-owner",
 )
 RECOVERY = "rounds-to-recover"
-LOSS_ATTACK, REFERENCE_ATTACK = "mia-loss-auc", "mia-reference-auc"
-AGAINST_RETRAINING = (REFERENCE_ATTACK, "gap", RECOVERY)
-"""The standard metrics that need a retrained reference."""
+AGAINST_RETRAINING = (CHANCE, "gap", RECOVERY)
+"""The standard metrics that need a retrained reference, besides the attack."""
 REFERENCES: Mapping[World, str] = {"before": "before", "reference": "retrained"}
 """Names of the rows that are no protocol's."""
 VERDICT = (
@@ -53,7 +76,6 @@ _ABBREVIATIONS = {"rr-du": "randomized-restart decentralized unlearning (RR-DU)"
 _EXPONENTS = {"k": 3, "M": 6, "G": 9, "T": 12}
 _MAY_REMAIN = {TRIGGER: 0.1, CLASS: 0.1, "forget-accuracy": 0.5, REFERENCE_ATTACK: 0.5}
 """Share of retraining's effect that a protocol may miss; the last two are noisy."""
-_CLEAR_EFFECT = 0.05
 _COUNTS = ("gradients", "bytes", "peers")
 
 
@@ -182,7 +204,8 @@ _METRICS = (
         REFERENCE_ATTACK,
         "MIA AUC (ref.)",
         "membership inference against the retrained model, ideally 0.5; it can reveal "
-        "leakage but not exclude it",
+        "leakage but not exclude it, and assumes forget and test samples from one "
+        "distribution",
         "",
     ),
     Column(
@@ -246,6 +269,8 @@ class Row:
         outcome: The protocol's outcome, in a comparison of one run.
         verdict: The graph verifier's label for that outcome, or "".
         retained_epsilon: The largest of ``Outcome.privacy``, for private runs.
+        attack: The membership attack that suits the request.
+        match: Its differences from retraining over several seeds, or None.
     """
 
     method: str
@@ -259,6 +284,8 @@ class Row:
     outcome: Outcome | None = None
     verdict: str = ""
     retained_epsilon: float | None = None
+    attack: str = REFERENCE_ATTACK
+    match: Match | None = None
 
     @property
     def privacy_columns(self) -> dict[str, float]:
@@ -408,8 +435,12 @@ def text_table(
         metrics: The columns to keep, by metric name; None keeps all.
         reference: The retrained model's row, which the only section may leave out.
     """
-    rows = [row for _, section in sections for row in section]
     requested = {column.metric: column for column in named}
+    if metrics is None:
+        sections = [
+            (title, _with_one_attack(own, requested)) for title, own in sections
+        ]
+    rows = [row for _, section in sections for row in section]
     added = (
         column
         for name, column in requested.items()
@@ -420,9 +451,6 @@ def text_table(
         for column in (*_METRICS, *added, *COSTS)
         if any(column.metric in row.cells for row in rows)
     }
-    replaced = all(REFERENCE_ATTACK in r.cells for r in rows if LOSS_ATTACK in r.cells)
-    if replaced and metrics is None and LOSS_ATTACK not in requested:
-        measured.pop(LOSS_ATTACK, None)  # the table has room for one attack
     chosen = list(measured if metrics is None else metrics)
     chosen = [metrics] if isinstance(metrics, str) else chosen
     for name in chosen:
@@ -430,6 +458,7 @@ def text_table(
     columns = [measured[name] for name in chosen]
     verified = any(row.verdict for row in rows)
     private = any(row.privacy_columns for row in rows)
+    judged = metrics is None and any(row.match for row in rows)
 
     def cells(row: Row, retrained: Scores) -> list[str]:
         name = row.method if row.world == "after" else f"({row.method})"
@@ -441,6 +470,7 @@ def text_table(
         return [
             name,
             *(texts[column] for column in columns),
+            *(row.match.cells() if row.match else ["", "", ""]) * judged,
             *[row.verdict] * verified,
             *[format_epsilon(row.retained_epsilon)] * private,
             row.guarantee,
@@ -459,11 +489,28 @@ def text_table(
         legend["guarantee"] = "the weakest certificate and the largest ε of all runs"
     if any("/" in row.text(column) for row in rows for column in columns):
         caption += " (k/n): only k of n runs have a value."
+    ranges = (_chance(section, chosen, reference) for _, section in sections)
+    if chance := describe_chance(ranges):
+        caption += f" An {chance}."
+    ties = describe_ties(
+        replicated=bool(over),
+        noise_floor=any(row.method == NOISE_FLOOR for row in rows),
+    )
+    margin = TIE_MARGIN if ties else 0.0
+    best = [set(_best_cells(own, columns, reference, margin)) for _, own in sections]
+    if judged:
+        caption += f" {MATCH_CAPTION}"
+        ties = f"a match, {ties}"
+        place = len(columns) + len(MATCH_TITLES)
+        for marked, (_, section) in zip(best, sections, strict=True):
+            verdicts = enumerate(row.match and row.match.verdict for row in section)
+            marked |= {(k, place) for k, verdict in verdicts if verdict == "yes"}
     titles = (c.title + " (%)" * (c.unit == "fraction") for c in columns)
     return TextTable(
         head=[
             "",
             *titles,
+            *MATCH_TITLES * judged,
             *["verdict"] * verified,
             *[RETAINED_EPSILON] * private,
             "guarantee",
@@ -474,12 +521,35 @@ def text_table(
         notes=notes,
         split_at=1 + sum(column not in COSTS for column in columns),
         directions={k: direction_of(c.metric) for k, c in enumerate(columns, start=1)},
-        best=[set(_best_cells(section, columns, reference)) for _, section in sections],
-        ties=describe_ties(
-            replicated=bool(over),
-            noise_floor=any(row.method == NOISE_FLOOR for row in rows),
-        ),
+        best=best,
+        ties=ties,
     )
+
+
+def _shown_attack(rows: Sequence[Row]) -> str:
+    """Return the attack that suits a section, if all its rows have that one."""
+    suits = all(row.attack == REFERENCE_ATTACK for row in rows)
+    measured = all(REFERENCE_ATTACK in r.cells for r in rows if LOSS_ATTACK in r.cells)
+    return REFERENCE_ATTACK if suits and measured else LOSS_ATTACK
+
+
+def _with_one_attack(rows: Sequence[Row], requested: Iterable[str]) -> list[Row]:
+    """Drop the other attack from a section, unless the user has named it."""
+    hidden = {LOSS_ATTACK, REFERENCE_ATTACK} - {_shown_attack(rows), *requested}
+    return [
+        replace(row, cells={m: c for m, c in row.cells.items() if m not in hidden})
+        for row in rows
+    ]
+
+
+def _chance(
+    rows: Sequence[Row], shown: Sequence[str], reference: Row | None
+) -> tuple[float, float]:
+    """Return retraining's AUC in a section and its margin of chance, or NaN."""
+    attack = _shown_attack(rows)
+    retrained = _retrained_rows(rows, reference)
+    scores = retrained[0].scores if retrained and attack in shown else {}
+    return scores.get(attack, math.nan), scores.get(CHANCE, math.nan)
 
 
 def _retrained_rows(rows: Sequence[Row], reference: Row | None) -> list[Row]:
@@ -507,7 +577,7 @@ def _gains_by_remembering(
     """Return whether a protocol looks good in a column because it did not forget."""
     if metric == RECOVERY:
         effects = {name: _excess(name, before, retrained) for name in _MAY_REMAIN}
-        clear = [name for name in effects if effects[name] >= _CLEAR_EFFECT]
+        clear = [name for name in effects if effects[name] >= CLEAR_DROP]
         return any(  # the most direct measure decides
             _excess(name, after, retrained) > _MAY_REMAIN[name] * effects[name]
             for name in clear[:1]
@@ -519,12 +589,14 @@ def _gains_by_remembering(
 
 
 def _best_cells(
-    rows: Sequence[Row], columns: Sequence[Column], reference: Row | None
+    rows: Sequence[Row], columns: Sequence[Column], reference: Row | None, margin: float
 ) -> Iterator[tuple[int, int]]:
     """Yield row and column of the best values of a section; column 0 has the names."""
     retrained = _retrained_rows(rows, reference)
     before = next((row.scores for row in rows if row.world == "before"), {})
-    goal = retrained[0].scores if retrained else {}
+    goal = dict(retrained[0].scores) if retrained else {}
+    if _shown_attack(rows) != REFERENCE_ATTACK:
+        goal.pop(REFERENCE_ATTACK, None)
     rivals = {
         k: row
         for k, row in enumerate(rows)
@@ -532,6 +604,8 @@ def _best_cells(
     }
     floor = next((row.cells for row in rows if row.method == NOISE_FLOOR), {})
     for place, column in enumerate(columns, start=1):
+        if column.metric == REFERENCE_ATTACK:
+            continue  # within its range of chance, no value is better than another
         printed = {
             k: None
             if _gains_by_remembering(column.metric, before, row.scores, goal)
@@ -541,13 +615,14 @@ def _best_cells(
         targets = (row.printed_value(column) for row in retrained)
         target = next((value for value in targets if value is not None), None)
         metric, direction = column.metric, direction_of(column.metric)
-        scale = 100 if column.unit == "fraction" else 1  # printed in percent
-        is_cost = metric.startswith("cost-") or metric == RECOVERY
+        is_fraction = column.unit == "fraction"
+        scale = 100 if is_fraction else 1  # printed in percent
         for k in with_ties(
             best_rows(printed, direction, target),
             {k: rows[k].cells[metric] for k in printed if printed[k] is not None},
             direction=direction,
             retrained=math.nan if target is None else float(target) / scale,
-            floor=None if is_cost else floor.get(metric),
+            floor=floor.get(metric) if is_fraction else None,
+            margin=margin if is_fraction else 0.0,
         ):
             yield k, place

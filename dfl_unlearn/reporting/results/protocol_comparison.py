@@ -36,6 +36,7 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     shared_scores,
     text_table,
 )
+from dfl_unlearn.reporting.results.default_attack import attack_for
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     certificate_status,
 )
@@ -44,6 +45,7 @@ from dfl_unlearn.reporting.results.seed_summaries import Cell
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
+    without_repeated_advice,
 )
 from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -201,7 +203,8 @@ def case_notes(
 def _unconverged_note(sign: str) -> str:
     return (
         f"{UNCONVERGED}: {sign}. Any improvement here comes from further training, not "
-        "from unlearning; train for more rounds."
+        "from unlearning; train for more rounds, with the settings of converging(data, "
+        "model) or, in an experiment, training.converge = true."
     )
 
 
@@ -282,6 +285,7 @@ def _protocol_row(name: str, outcome: Outcome, scores: Mapping[str, float]) -> R
         epsilon=epsilon,
         guarantee=format_guarantee(claim, epsilon, [outcome.status]),
         outcome=outcome,
+        attack=attack_for(outcome),
         retained_epsilon=privacy.epsilon if (privacy := outcome.privacy) else None,
     )
 
@@ -308,15 +312,18 @@ def _table_notes(
         yield _unconverged_note(sign)
     if _retraining_changes_nothing(reference_rows):
         yield _uninformative_forget_accuracy_note(run, reference_rows[0].scores)
-    for row, _, table in results:
+    yield from without_repeated_advice(
+        outcome_forgetting_note(row.method, row.outcome, table)
+        for row, _, table in results
+        if row.outcome
+    )
+    for row in tried:
         assert row.outcome is not None
         for note in row.outcome.notes:
             if note.startswith(LOST_ACCURACY):
                 yield f"{row.method} {note}."
             elif note.startswith(ROUTE_NOTE):
                 yield f"{row.method}: {note}."
-        if note := outcome_forgetting_note(row.method, row.outcome, table):
-            yield note
         if note := tuning_seed_note(row.outcome.protocol, run.config.seed):
             yield note
         if row.outcome.certificate and "conditional" in row.claim:

@@ -1,6 +1,5 @@
-"""Which means of a benchmark cannot be told from the best one."""
+"""Which means of a benchmark lie within a margin of the best one."""
 
-import math
 from collections.abc import Collection, Mapping
 
 from dfl_unlearn.evaluation.metrics import Direction
@@ -9,17 +8,15 @@ from dfl_unlearn.reporting.results.seed_summaries import Cell
 NOISE_FLOOR = "retrain (noise floor)"
 # The offset identifies the row, and is too large to reach another replicate's seed.
 NOISE_FLOOR_PROTOCOL = {"use": "retrain", "coupled": False, "seed_offset": 1_000_003}
-_SIGNIFICANCE = 0.05
+TIE_MARGIN = 0.01
+"""Of a fraction; other units tie as printed."""
 
 
 def describe_ties(*, replicated: bool, noise_floor: bool) -> str:
     """Return what the marks of a table mean; "" if it has no measure of noise."""
-    rules = []
-    if replicated:
-        rules.append(f"that Welch's t-test cannot tell from it (p ≥ {_SIGNIFICANCE})")
-    if noise_floor:
-        rules.append("that differ from it no more than two retrainings do")
-    return f"the best mean, and all {' or '.join(rules)}" if rules else ""
+    floor = ", or within the noise floor" * noise_floor
+    rule = f"the best mean, and percentages within one point of it{floor}"
+    return rule if replicated or noise_floor else ""
 
 
 def with_ties(
@@ -29,6 +26,7 @@ def with_ties(
     direction: Direction | None,
     retrained: float,
     floor: Cell | None,
+    margin: float = TIE_MARGIN,
 ) -> list[int]:
     """Return the best rows of a column and those that tie with them.
 
@@ -38,6 +36,7 @@ def with_ties(
         direction: Where the column is best.
         retrained: The retrained model's value, which is taken as fixed; NaN if none.
         floor: The cell of an independently seeded retraining, or None.
+        margin: The largest difference that ties, unless the floor's is larger.
     """
 
     def loss(cell: Cell) -> float:
@@ -45,26 +44,10 @@ def with_ties(
             return abs(cell.mean - retrained)
         return -cell.mean if direction == "higher" else cell.mean
 
-    def ties(cell: Cell, winner: Cell) -> bool:
-        difference = loss(cell) - loss(winner)
-        if floor is not None and difference <= abs(floor.mean - retrained):
-            return True
-        return _is_within_noise(difference, cell, winner)
-
-    return [
-        row
-        for row, cell in cells.items()
-        if row in best or any(ties(cell, cells[winner]) for winner in best)
-    ]
-
-
-def _is_within_noise(difference: float, one: Cell, other: Cell) -> bool:
-    """Return whether Welch's two-sided test accepts a difference between two means."""
-    if not 0 < one.std + other.std < math.inf:  # a single run has the deviation NaN
-        return False
-    from scipy.stats import ttest_ind_from_stats
-
-    test = ttest_ind_from_stats(
-        difference, one.std, one.count, 0.0, other.std, other.count, equal_var=False
-    )
-    return bool(test.pvalue >= _SIGNIFICANCE)
+    if floor is not None and abs(floor.mean - retrained) > margin:
+        margin = abs(floor.mean - retrained)
+    losses = [loss(cells[row]) for row in best]
+    if not losses or not margin:
+        return list(best)
+    limit = max(*losses, min(losses) + margin + 1e-12)
+    return [row for row, cell in cells.items() if loss(cell) <= limit]

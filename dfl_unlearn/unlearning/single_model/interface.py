@@ -6,7 +6,7 @@ The same call works for a peer in a network and for a standalone model; see
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Generic, Literal, Protocol, TypeVar, get_args
+from typing import Any, Generic, Literal, Protocol, TypeVar, get_args
 
 import numpy as np
 import torch
@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.stated_options import record_stated_options
 from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -238,7 +239,17 @@ class UnlearningMethod(Protocol[Data]):
         ...
 
 
-methods: Registry[UnlearningMethod[TensorBatch]] = Registry(
+class _MethodRegistry(Registry[UnlearningMethod[TensorBatch]]):
+    """Registry of methods, whose stated options outrank their ``network_settings``."""
+
+    def replace(self, name: str, entry: Callable[..., Any]) -> None:
+        """Put ``entry`` under ``name``, in place of any earlier entry."""
+        if hasattr(entry, "network_settings"):
+            record_stated_options(entry)
+        super().replace(name, entry)
+
+
+methods: Registry[UnlearningMethod[TensorBatch]] = _MethodRegistry(
     "methods",
     packages=(
         "dfl_unlearn.unlearning.methods",

@@ -96,7 +96,17 @@ def guarantees_section(view: ResultsView) -> Html:
 
 def certificate_blocks(view: ResultsView) -> Html:
     """Return the certificates, each collapsed to three lines."""
-    return h.join(*map(_certificate_block, view.labels, view.outcomes))
+    labels: dict[str, list[str]] = {}
+    for label, outcome in zip(view.labels, view.outcomes, strict=True):
+        for note in dict.fromkeys(outcome.notes):
+            if not note.startswith(TABLE_NOTES):
+                labels.setdefault(note, []).append(label)
+    blocks = [
+        _certificate_block(label, outcome, [n for n in labels if labels[n] == [label]])
+        for label, outcome in zip(view.labels, view.outcomes, strict=True)
+    ]
+    shared = [f"{', '.join(own)}: {n}" for n, own in labels.items() if len(own) > 1]
+    return h.join(*blocks, h.bullet_list(shared) if shared else Html())
 
 
 def audit_section(view: ResultsView) -> Html:
@@ -133,7 +143,7 @@ def limitations_section(view: ResultsView) -> Html:
     )
 
 
-def _certificate_block(label: str, outcome: Outcome) -> Html:
+def _certificate_block(label: str, outcome: Outcome, notes: list[str]) -> Html:
     """Return one protocol's certificate with its assumptions and ledger."""
     certificate = outcome.certificate
     status = certificate_status(certificate)
@@ -187,7 +197,7 @@ def _certificate_block(label: str, outcome: Outcome) -> Html:
                 frozenset({3, 4, 5, 6, 7, 8}),
             )
         )
-    if notes := [note for note in outcome.notes if not note.startswith(TABLE_NOTES)]:
+    if notes:
         parts.append(h.bullet_list(notes))
     body = h.join(*parts)
     return h.collapsible(

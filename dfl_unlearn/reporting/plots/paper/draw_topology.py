@@ -29,6 +29,7 @@ from dfl_unlearn.topology.positions import node_position
 
 _LOG = logging.getLogger(__name__)
 _LABELLED = 64
+_ALL_NAMED = 12
 _KAMADA = 100
 _SPRING = 1500
 _STUB = 0.6  # of the distance between neighbours in a grid
@@ -163,7 +164,7 @@ def draw_topology_with_influence(
     ``places`` is ``(N, 2)``, from ``node_positions``. ``shares`` is ``(N,)``; exactly 0
     is white. ``source`` is circled. ``inches`` is the panel's minimum width and height.
     The peers in ``marked`` are named, by default the source and the most affected
-    peers. With ``named``, so is every peer of a small network whose name fits.
+    peers. So are all of up to 12 peers, and with ``named`` those of up to 64 that fit.
     """
     # Clip tiny fractions to the scale; white is only for peers not reached.
     levels = norm(np.where(shares > 0, np.maximum(shares, norm.vmin or 0), 1e-300))
@@ -240,6 +241,8 @@ def draw_coloured_topology(
     size = min(0.6 * dot, scale_length_to_font(9))
     numbered = (sizes > 0.8 * dot) & (n <= _LABELLED and size >= _TINY)
     look: Any = {"ha": "center", "in_layout": False, "zorder": 5}
+    if n <= _ALL_NAMED:
+        marked = [*marked, *(i for i in range(n) if labels[i])]
     names = {}
     for i in dict.fromkeys([*marked, *(range(n) if named and n <= _LABELLED else ())]):
         if labels[i] and has_glyphs(labels[i]):

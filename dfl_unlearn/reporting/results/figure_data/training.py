@@ -90,14 +90,28 @@ def consensus_distance_curve(view: ResultsView) -> ConsensusCurve:
     )
 
 
-def score_vs_bytes_curves(runs: Mapping[str, TrainedRun]) -> tuple[Series, ...]:
-    """Return each run's mean test score against the bytes that all its peers sent."""
+def _check_same_score(runs: Mapping[str, TrainedRun]) -> None:
     scores = sorted({run.rising_score for run in runs.values()})
     if len(scores) != 1:
         raise InvalidArgumentError(
             "source: must be runs with the same test metric, got "
             f"{' and '.join(scores) or 'no run'}; draw a figure for each task"
         )
+
+
+def score_vs_rounds_curves(runs: Mapping[str, TrainedRun]) -> tuple[Series, ...]:
+    """Return each run's mean test score by round."""
+    _check_same_score(runs)
+    histories = {name: _require_history(run, "accuracy") for name, run in runs.items()}
+    return tuple(
+        Series(name, history.rounds, history.accuracy.mean(axis=1))
+        for name, history in histories.items()
+    )
+
+
+def score_vs_bytes_curves(runs: Mapping[str, TrainedRun]) -> tuple[Series, ...]:
+    """Return each run's mean test score against the bytes that all its peers sent."""
+    _check_same_score(runs)
     curves = []
     for name, run in runs.items():
         history = _require_history(run, "accuracy-bytes")

@@ -19,6 +19,13 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     TRIGGER,
     Column,
 )
+from dfl_unlearn.reporting.results.default_attack import (
+    CHANCE,
+    LOSS_ATTACK,
+    REFERENCE_ATTACK,
+    attack_for,
+    describe_chance,
+)
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Floats,
     evenly_spaced_indices,
@@ -26,6 +33,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.forgetting_scores import forgets_poison
 
 _VISIBLE = 0.1  # change of a fraction at some peer by which it shows forgetting
 
@@ -90,8 +98,11 @@ def unlearning_panels(
 def _default_panels(view: ResultsView) -> tuple[str, list[PeerPanel]]:
     """Return the first metric that applies and, if possible, that retraining moves."""
     score = view.run.score
-    names = [TRIGGER] if any(map(_forgets_poison, view.outcomes)) else []
-    names += [CLASS, "contains", f"forget-{score}", "mia-reference-auc"]
+    poisoned = any(forgets_poison(o.run.data, o.request) for o in view.outcomes)
+    names = [TRIGGER] if poisoned else []
+    names += [CLASS, "contains", f"forget-{score}"]
+    attacks = set(map(attack_for, view.outcomes))
+    names.append(LOSS_ATTACK if LOSS_ATTACK in attacks else REFERENCE_ATTACK)
     names += ["parameter-distance", f"test-{score}"]  # edges have no forget set
     for name in filter(metrics.is_built_in, names):
         tables = view.measured((name,))
@@ -108,13 +119,18 @@ def _default_panels(view: ResultsView) -> tuple[str, list[PeerPanel]]:
     )
 
 
-def _forgets_poison(outcome: Outcome) -> bool:
-    data = outcome.run.data
-    if data.backdoor is None:
-        return False
-    forgotten = data.origin[outcome.request.mask(data)]
-    unknown = not data.backdoor.poisoned
-    return unknown or bool(np.isin(forgotten, data.backdoor.poisoned).any())
+def chance_of_attack(metric: str, panels: Sequence[PeerPanel]) -> str:
+    """Describe an attack's range of chance; "" for others, or without retraining."""
+    if metric not in (LOSS_ATTACK, REFERENCE_ATTACK):
+        return ""
+    margin = metrics.get(metrics.built_in_name(CHANCE))
+    ranges = []
+    for outcome in {panel.outcome.request: panel.outcome for panel in panels}.values():
+        if outcome.reference is not None:
+            view = EvaluationView.of(outcome).at("reference")
+            retrained = metric_at_all_peers(view, metric)[view.members].mean()
+            ranges.append((float(retrained), float(margin(view))))
+    return describe_chance(ranges)
 
 
 def _retraining_looks_alike(tables: Sequence[ResultsTable], metric: str) -> bool:

@@ -53,6 +53,7 @@ class AtPeerFields(UnlearningProtocol):
     maintain_threshold: float = 0.5
     rewind_rounds: int | None = None
     influence_threshold: float = 0.0
+    target_forget_accuracy: float | None = None
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters and reject those that ``reentry`` ignores.
@@ -90,6 +91,10 @@ class AtPeerFields(UnlearningProtocol):
             validate.number(
                 at_least=0, below=1, error=wrong, **{name: getattr(self, name)}
             )
+        if (target := self.target_forget_accuracy) is not None:
+            validate.number(
+                target_forget_accuracy=target, at_least=0, below=1, error=wrong
+            )
         self._reject_other_reentry_settings()
 
     def _reject_other_reentry_settings(self) -> None:
@@ -101,12 +106,15 @@ class AtPeerFields(UnlearningProtocol):
             "maintain_steps": "maintain",
             "rewind_rounds": "rewind_network",
             "influence_threshold": "rewind_network",
+            "target_forget_accuracy": "mean_delta",
         }
         for name, reentry in belongs.items():
-            if getattr(self, name) and self.reentry != reentry:
+            value = getattr(self, name)
+            is_set = value is not None and value != getattr(AtPeerFields, name)
+            if is_set and self.reentry != reentry:
                 raise InvalidHyperparameterError(
                     f"{name}: must be left out with reentry={self.reentry!r}, got "
-                    f"{getattr(self, name)!r}; use reentry={reentry!r}"
+                    f"{value!r}; use reentry={reentry!r}"
                 )
 
     @property

@@ -17,13 +17,18 @@ from dfl_unlearn.data.forget import ForgetRequest, RowKind
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     CorrectedState,
     Floats,
     RequesterVariant,
 )
 from dfl_unlearn.unlearning.protocols.at_peer.owner_only_variants import SENT_UNNOISED
+from dfl_unlearn.unlearning.protocols.at_peer.stretched_change import (
+    describe_stretches,
+    stretch_change,
+)
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
 )
@@ -63,6 +68,16 @@ class MeanDeltaVariant(RequesterVariant):
                     f"{given!r}; set {name}={value!r}"
                 )
 
+    def check_model(self, model: FlatModel, num_classes: int) -> None:
+        """Also reject a target for a model without an accuracy."""
+        super().check_model(model, num_classes)
+        target = self.protocol.target_forget_accuracy
+        if target is not None and (not num_classes or model.own_score is not None):
+            raise UnsupportedModelError(
+                "target_forget_accuracy: must be None for a model that is not scored "
+                f"by accuracy, got {target:g}; leave it out"
+            )
+
     def check_training(self, config: SimulationConfig) -> None:
         """Reject further training rounds if the trainer cannot resume."""
         if self._rounds(config):
@@ -79,6 +94,8 @@ class MeanDeltaVariant(RequesterVariant):
         """Add the owners' mean change to every model."""
         run, request = start.peers.run, start.peers.request
         start.notes = (self._deviations(start),)
+        if (target := self.protocol.target_forget_accuracy) is not None:
+            _stretch_owners_changes(start, target)
         if run.topology.n == 1:
             return  # as in ScaledVariant
         owners, forgotten = list(request.peers), request.mask(run.data)
@@ -123,3 +140,16 @@ class MeanDeltaVariant(RequesterVariant):
         if rounds := self._rounds(peers.run.config):
             parts[-1] += f" and train for {rounds} round{'s' if rounds > 1 else ''}"
         return f"deviations from the published method: {', '.join(parts)}"
+
+
+def _stretch_owners_changes(start: CorrectedState, target: float) -> None:
+    peers = start.peers
+    before = personalized_params(peers.run.state.params, peers.run.personal)
+    stretches = []
+    for owner in peers.request.peers:
+        stretch = stretch_change(
+            peers, owner, old=before[owner], new=start.params[owner], target=target
+        )
+        start.params[owner] = stretch.params
+        stretches.append(stretch)
+    start.notes += (describe_stretches(stretches),)

@@ -3,26 +3,29 @@
 from dataclasses import replace
 from typing import Any
 
+from dfl_unlearn._core.stated_options import has_stated_options
 from dfl_unlearn.registry import required_field_names
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-from dfl_unlearn.unlearning.single_model.interface import (
-    Budget,
-    methods,
-    uses_of,
-)
+from dfl_unlearn.unlearning.single_model.interface import Budget, methods, uses_of
 
 # An epoch has few steps at a small peer and many at a large one, so steps are limited.
 _STEPS = 20
 
 
+def with_network_settings(given: Any) -> Any:
+    """Return a method, or that of a name, with the settings it has as a protocol."""
+    method: Any = methods.build(given) if isinstance(given, str) else given
+    settings = getattr(method, "network_settings", None)
+    if settings and (isinstance(given, str) or _stands_for_its_name(method)):
+        return replace(method, **settings)
+    return method
+
+
 def network_fields(given: Any) -> dict[str, Any]:
     """Return the fields of ``AtPeer.for_network`` for a method that takes samples."""
-    method: Any = methods.build(given) if isinstance(given, str) else given
-    rewinds = isinstance(method, R2d)
-    settings = getattr(method, "network_settings", None)
-    if settings and (isinstance(given, str) or (not rewinds and _has_defaults(method))):
-        method = replace(method, **settings)
-    if rewinds:
+    method = with_network_settings(given)
+    if isinstance(method, R2d):
         return {"method": method, "reentry": "rewind_network"}
     # Language methods count their own steps, and repeated training must be complete.
     unlimited = uses_of(method) & {"texts", "history"}
@@ -36,6 +39,11 @@ def network_fields(given: Any) -> dict[str, Any]:
     }
 
 
-def _has_defaults(method: object) -> bool:
+def _stands_for_its_name(method: object) -> bool:
     kind = type(method)
-    return not required_field_names(kind) and method == kind()
+    if isinstance(method, R2d) or required_field_names(kind):
+        return False
+    # In a sweep's folder, an object keeps the settings with which the sweep began.
+    if has_stated_options(method) and active_release() > VERSION_0_4:
+        return False
+    return method == kind()

@@ -24,15 +24,17 @@ proof (``unlearning.protocols.at_peer.rewind_certificate``).
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, replace
+from typing import Any, Literal
 
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.registry import field_names
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
@@ -58,6 +60,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.owner_only_variants import (
     PinnedVariant,
     ScaledVariant,
 )
+from dfl_unlearn.unlearning.protocols.at_peer.remedies import stronger_setting
 from dfl_unlearn.unlearning.protocols.at_peer.search_spaces import at_peer_search_space
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 from dfl_unlearn.unlearning.single_model.interface import (
@@ -118,6 +121,10 @@ class AtPeer(AtPeerFields, SupportAttributes):
         influence_threshold: Fraction of the owners' influence above which a peer
             rewinds with ``rewind_network``. At 0 all peers rewind; only then is there a
             certificate.
+        target_forget_accuracy: With ``mean_delta`` and a classifier, an owner stretches
+            its change up to 16 times, until its forget accuracy is at most this or its
+            retain accuracy would lose ten points. Use it for samples that retraining
+            would misclassify. None, or an owner without a retain set, keeps the change.
 
     Example:
         >>> from dfl_unlearn import AtPeer, ForgetRequest, PeerData, simulate, unlearn
@@ -135,27 +142,31 @@ class AtPeer(AtPeerFields, SupportAttributes):
         choose_variant(self).check_fields()
 
     @staticmethod
-    def for_network(method: object) -> "AtPeer":
+    def for_network(method: object, **options: Any) -> "AtPeer":
         """Return the protocol that a method stands for in ``unlearn`` and ``compare``.
 
         Args:
             method: A registered method, its class or its name. A name, a class or an
-                object with all defaults gets hyperparameters chosen for networks. Any
-                other object keeps its own. So does every ``R2d`` object, whose defaults
-                ask for a guarantee, and every ``GraphEditor`` object.
+                object built without arguments gets hyperparameters chosen for networks.
+                Any other object keeps its own. So does every ``R2d`` object, whose
+                defaults ask for a guarantee, and every ``GraphEditor`` object.
+            **options: Fields of the method, or else of ``AtPeer``, to change. All other
+                settings stay.
 
         Returns:
-            The protocol; change it with ``dataclasses.replace``.
+            The protocol.
 
         Example:
-            >>> AtPeer.for_network("salun").label
+            >>> AtPeer.for_network("salun", ratio=0.3).label
             'at-peer.salun.mean_delta'
         """
         if isinstance(method, type):
             method = methods.name_of(method)
-        if not takes_rows(built := named(method, "method")):
-            return graph_method_protocol(built, by_name=isinstance(method, str))
-        return AtPeer(**network_fields(method))
+        if takes_rows(built := named(method, "method")):
+            protocol = AtPeer(**network_fields(method))
+        else:
+            protocol = graph_method_protocol(built, by_name=isinstance(method, str))
+        return _with_options(protocol, options) if options else protocol
 
     @property
     def neighbours_method(self) -> UnlearningMethod[TensorBatch]:
@@ -176,6 +187,10 @@ class AtPeer(AtPeerFields, SupportAttributes):
         """Return what ``tune`` varies."""
         return at_peer_search_space(self, scale)
 
+    def stronger_setting(self, run: TrainedRun, request: ForgetRequest) -> str:
+        """Return a call that may forget more, or ""."""
+        return stronger_setting(self, run, request)
+
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
         """Return the parts of ``needs`` that all owners saved in an earlier request."""
         return choose_variant(self).held(run, request)
@@ -195,6 +210,17 @@ class AtPeer(AtPeerFields, SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the method and the subsequent gossip rounds."""
         return choose_variant(self).unlearn(ProtocolContext(self, run, request, rng))
+
+
+def _with_options(protocol: AtPeer, options: Mapping[str, Any]) -> AtPeer:
+    """Change fields of the protocol's method, or else of the protocol itself."""
+    method: Any = protocol.method
+    own = field_names(type(method)) or ()
+    for name in options:
+        validate.one_of((*own, *AtPeer.__dataclass_fields__), options=name)
+    inner = {name: value for name, value in options.items() if name in own}
+    outer = {name: value for name, value in options.items() if name not in own}
+    return replace(protocol, method=replace(method, **inner), **outer)
 
 
 def graph_method_protocol(method: object, *, by_name: bool = False) -> AtPeer:

@@ -1,6 +1,8 @@
 """What ``tune`` varies in ``at-peer``: the method's strength and steps, and rounds."""
 
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
+from dfl_unlearn.unlearning.protocols.at_peer.stretched_change import SUGGESTED_TARGET
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 
 _STRENGTHS = (
@@ -24,10 +26,18 @@ def at_peer_search_space(protocol: AtPeerFields, scale: SearchScale) -> SearchSp
     rounds = {"gossip_rounds": scale.affordable(scale.rounds, 0.8)}
     space = {**rounds, "gossip_after": ["train"]}
     if protocol.reentry == "mean_delta":
-        return {**_strength_and_steps(protocol), **space}
+        return {**_targets(protocol, scale), **_strength_and_steps(protocol), **space}
     if not hasattr(protocol.method, "optimizer"):
         return space
     return {"method.optimizer.learning_rate": log_range(0.001, 1.0), **space}
+
+
+def _targets(protocol: AtPeerFields, scale: SearchScale) -> SearchSpace:
+    """Give every second trial a target, unless the user has chosen one."""
+    is_open = scale.classifies and protocol.target_forget_accuracy is None
+    if not is_open or active_release() <= VERSION_0_4:  # a folder keeps its trials
+        return {}
+    return {"target_forget_accuracy": [SUGGESTED_TARGET, None]}
 
 
 def _strength_and_steps(protocol: AtPeerFields) -> SearchSpace:

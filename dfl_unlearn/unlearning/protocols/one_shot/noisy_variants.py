@@ -56,6 +56,7 @@ from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
 
 _SAME_WEIGHT = 2.0**-50  # relative difference that the bound on rounding covers
 _OVERSHOT = "The single step overshot, as measured by the loss on the retain set"
+_UNSURE = "The single step can miss a backdoor among the clean samples of a whole peer"
 _CONTINUED = (
     "one-shot-newton continued with the solver of newton-fisher on all retained data; "
     "its cost includes that."
@@ -245,6 +246,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
     """One Kronecker-factored Fisher step, checked on the retain set; heuristic."""
 
     contents = "Kronecker factors of the Fisher information"
+    solves_whole_peers = False
 
     def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
         """Subtract the forget set's factors, at the point of the stored ones."""
@@ -303,11 +305,17 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         check = check_step(
             peers, objective, start=start, move=move, memorized=self._memorized
         )
-        if check.scale == 1:
+        is_peer = peers.request.kind == "peer" and peers.run.data.num_classes > 0
+        unsure = self.solves_whole_peers and is_peer and not self._memorized
+        if check.scale == 1 and not unsure:
             return step
         repaired = Correction.common_step(len(step.rows), start, check.scale * move)
         action = f"one-shot-newton shortened it to {check.scale:g} of its length."
-        if check.needs_solver:
+        reason = _OVERSHOT
+        if check.scale == 1:
+            reason = _UNSURE
+            action = "one-shot-newton tried its solver."
+        if check.needs_solver or unsure:
             try:
                 repaired = continue_with_solver(
                     self.protocol, peers, objective, repaired
@@ -320,7 +328,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
                 action += (
                     " The solver failed, so it may forget too little; use retrain."
                 )
-        return replace(repaired, note=f"{step.note} {_OVERSHOT}, so {action}".strip())
+        return replace(repaired, note=f"{step.note} {reason}, so {action}".strip())
 
     def exposure(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         """Add the messages of the check and of the solver."""

@@ -38,7 +38,11 @@ from dfl_unlearn.engine.training.pausable_stopwatch import untimed
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_4,
+    active_release,
+    uses_algorithms_of_0_3,
+)
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
@@ -100,6 +104,9 @@ class OneShotNewton(SupportAttributes):
             calibrated to it. None means 0.0006 / sqrt(l2), at most 0.06, for a
             classifier with a stored Hessian, and 0.001 for any other model.
         noise_mode: ``simulated`` or ``secure``, as in ``NewtonFisher``.
+        solve_whole_peers: Whether the solver continues if a classifier's heuristic step
+            finds nothing memorized at a whole peer, whose clean samples can hide a
+            backdoor. None is True, except in attempts and sweeps of version 0.4.0.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
@@ -115,6 +122,7 @@ class OneShotNewton(SupportAttributes):
     scope: Literal["joint", "view_joint"] = "joint"
     residual_cap: float | None = None
     noise_mode: NoiseMode = "simulated"
+    solve_whole_peers: bool | None = None
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -124,7 +132,18 @@ class OneShotNewton(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         validate.one_of(("joint", "view_joint"), scope=self.scope)
+        if self.solve_whole_peers is not None:
+            validate.of_type(bool, solve_whole_peers=self.solve_whole_peers)
         self._as_newton_fisher(1.0)
+
+    def chosen_options(self, run: TrainedRun) -> dict[str, bool]:
+        """Return the value of ``solve_whole_peers``."""
+        return {"solve_whole_peers": self._solves_whole_peers}
+
+    @property
+    def _solves_whole_peers(self) -> bool:
+        stated = self.solve_whole_peers
+        return active_release() > VERSION_0_4 if stated is None else stated
 
     @property
     def supports(self) -> ProtocolSupport:
@@ -229,9 +248,11 @@ class OneShotNewton(SupportAttributes):
     def _variant(
         self, model: FlatModel, statistics: stored.Statistics
     ) -> StoredStatisticsVariant:
-        convex = stored.statistics_kind(model) == "hessian"
-        kind = StoredHessianVariant if convex else StoredFactorsVariant
-        return kind(self.release(model), statistics)
+        if stored.statistics_kind(model) == "hessian":
+            return StoredHessianVariant(self.release(model), statistics)
+        variant = StoredFactorsVariant(self.release(model), statistics)
+        variant.solves_whole_peers = self._solves_whole_peers
+        return variant
 
     def _as_newton_fisher(self, default_cap: float) -> NewtonFisher:
         return NewtonFisher(

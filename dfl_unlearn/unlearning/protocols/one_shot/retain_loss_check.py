@@ -19,10 +19,10 @@ from torch import Tensor
 
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.unlearning.context import ProtocolContext
+from dfl_unlearn.unlearning.cost import FORWARD_COST
 from dfl_unlearn.unlearning.protocols.newton.variant_base_class import FLOAT_BYTES
 
 _PROBE_SAMPLES = 2048
-_FORWARD_COST = 1 / 3  # in gradients
 _SCALES = (0.5, 0.25, 0.125)
 # Overshoots in nats per sample; 0.01 costs a classifier about one point of accuracy.
 _HARMLESS = 0.01
@@ -61,7 +61,7 @@ def check_step(
     nbytes = len(move) * run.config.item_size
     peers.transport.broadcast(requester, "proposed step", nbytes, "tree")
     weights = _probe_weights(peers, objective)
-    work = _FORWARD_COST * run.data.count_by_peer(weights > 0).astype(np.float64)
+    work = FORWARD_COST * run.data.count_by_peer(weights > 0).astype(np.float64)
 
     @cache
     def loss_at(scale: float) -> float:

@@ -30,9 +30,8 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 _BALL_ROUNDING = 1e-9  # exceeds the rounding error of norms and quotients
 _MOSTLY_NOISE = 0.1
 _LEARNS_AGAIN = (
-    "The initial noise of rr-du erases the trained model, and the token then "
-    "trains a new one. Choosing a smaller ε costs little accuracy, because the noise "
-    "erases the model either way."
+    "rr-du erases the trained model by noise and relearns, so a smaller ε costs little "
+    "accuracy."
 )
 
 

@@ -1,0 +1,135 @@
+"""The note on a protocol that removed under half of what the forget set taught."""
+
+import math
+import re
+from collections.abc import Mapping
+
+from dfl_unlearn.accounting.certificate import CLAIMED
+
+TRIGGER = "attack-success"
+CLASS = "test-accuracy-gone"
+TITLES = {
+    TRIGGER: "attack success rate",
+    CLASS: "forgotten-class accuracy",
+    "forget-accuracy": "forget accuracy",
+    "forget-metric": "forget metric",
+    "forget-mse": "forget MSE",
+    "forget-loss": "forget loss",
+}
+"""The scores of forgetting, the most direct first."""
+CLEAR_DROP = 0.05
+"""The least effect of retraining on a fraction that counts as a signal."""
+
+_FRACTIONS = (TRIGGER, CLASS, "forget-accuracy")
+_ERRORS = ("forget-loss", "forget-mse")
+_LITTLE = 0.1  # of the change that retraining makes
+_ENOUGH = 0.5
+_CLEAR_SAMPLES = 5
+_CLEAR_RISE = 0.5
+_UNCHANGED = 0.01
+
+
+def forgetting_note(
+    name: str,
+    status: str,
+    *,
+    before: Mapping[str, float],
+    after: Mapping[str, float],
+    retrained: Mapping[str, float],
+    samples: float = math.inf,
+    estimated: bool = False,
+    stronger: str = "",
+) -> str:
+    """Return a note if a protocol changed the scores of forgetting too little, or "".
+
+    Only a score that retraining clearly changes can show this: a sample that resembles
+    others stays predictable after perfect unlearning.
+
+    Args:
+        name: The protocol's name in the table.
+        status: Its certificate's status, or ``none``.
+        before: Metrics of the original models, as means over the peers.
+        after: Those after the protocol.
+        retrained: Those of the retrained reference; empty if there is none.
+        samples: Size of the forget set, so that a few samples do not count as a change.
+        estimated: Whether ``retrained`` is only an estimate.
+        stronger: A setting of the protocol that may forget more.
+    """
+    known = [m for m in TITLES if m in before and m in after]
+    if status in ("exact", "pending") or not known:
+        return ""
+    if retrained.keys().isdisjoint(known):
+        if status in CLAIMED or not all(_stayed(m, before[m], after[m]) for m in known):
+            return ""
+        return (
+            f"{name} may have forgotten nothing: {_change(known[0], before, after)}. "
+            "Retraining may score the same; compare with a retrained reference."
+            f"{_network_advice(name)}"
+        )
+    # The share of the signal that is gone: 0 for doing nothing, 1 for retraining.
+    gone = {
+        m: (after[m] - before[m]) / (retrained[m] - before[m])
+        for m in known
+        if _clearly_changed(m, before[m], retrained.get(m, math.nan), samples)
+    }
+    metric = next(iter(gone), "")
+    # On clean samples, a classifier's small loss can double without any other effect.
+    is_direct = metric != "forget-loss" or known == [metric]
+    if not (metric and is_direct and gone[metric] < _ENOUGH):
+        return ""
+    change = _change(metric, before, after)
+    if not estimated:
+        change += f", whereas retraining gives {_format(metric, retrained[metric])}"
+    if status in CLAIMED:
+        return (
+            f"With {name}, {change}. One score neither confirms nor refutes a "
+            "certificate; check its ε and its reference, or use 'retrain'."
+        )
+    remedy = f"Try {stronger}, or use 'retrain'." if stronger else "Use 'retrain'."
+    remedy += _network_advice(name)
+    if estimated:
+        return (
+            f"{name} has probably not forgotten: {change}, which the retain set does "
+            f"not seem to explain (reference=True checks that). {remedy}"
+        )
+    amount = "almost nothing" if gone[metric] < _LITTLE else "only in part"
+    return f"{name} forgot {amount}: {change}. {remedy}"
+
+
+def _format(metric: str, value: float) -> str:
+    return f"{100 * value:.1f} %" if metric in _FRACTIONS else f"{value:.3g}"
+
+
+def _change(
+    metric: str, before: Mapping[str, float], after: Mapping[str, float]
+) -> str:
+    old = _format(metric, before[metric])
+    new = _format(metric, after[metric])
+    verb = "stayed at" if old == new else f"went from {old} to"
+    return f"the peers' mean {TITLES[metric]} {verb} {new}"
+
+
+def _stayed(metric: str, before: float, after: float) -> bool:
+    scale = 1 if metric in _FRACTIONS else abs(before)
+    return abs(after - before) < _UNCHANGED * scale
+
+
+def _network_advice(name: str) -> str:
+    """Return a remedy if the label is that of a method run only at the owners."""
+    match = re.match(r"at-peer\.([\w-]+)( |$)", name)
+    if match is None or match[1] == "original":
+        return ""
+    return (
+        f" It ran only at the owners; to involve every peer, pass {match[1]!r} itself "
+        "as the protocol."
+    )
+
+
+def _clearly_changed(metric: str, before: float, again: float, samples: float) -> bool:
+    """Return whether the retrained models score clearly worse than the original."""
+    if metric in _ERRORS:
+        return again - before > _CLEAR_RISE * abs(before)  # a loss may be negative
+    if metric == "forget-metric":  # higher is better, on any scale
+        return before - again > 2 * CLEAR_DROP * abs(before)
+    few = _CLEAR_SAMPLES / max(samples, 1) if metric == "forget-accuracy" else 0
+    return before - again >= max(CLEAR_DROP, few)
