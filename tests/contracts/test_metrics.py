@@ -71,7 +71,7 @@ def views(name):
     )
     if name in ("pairwise-epsilon", "farthest-epsilon"):  # infinite without noise
         kinds = (private_outcome,)
-    if "contains" in name:
+    if "contains" in name or metric.__module__.endswith("graded_answers"):
         kinds = (language_outcome,)
     for kind in kinds:
         view = EvaluationView.of(kind())

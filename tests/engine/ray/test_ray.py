@@ -92,10 +92,10 @@ def test_one_digest_for_inline_and_any_number_of_workers(session, model, kernel)
         assert len(pids - {os.getpid()}) == workers
 
 
+@pytest.mark.ray
 def test_workers_have_the_priority_of_their_program(session):
-    import ray
-
-    assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
+    (worker,) = on_ray(MOMENTUM, 1).info["execution"]["workers"]
+    assert psutil.Process(worker["pid"]).nice() == os.nice(0)
 
 
 def test_one_bit_of_one_parameter_changes_the_digest():
