@@ -37,6 +37,4 @@ result.write_report("report.html")
 # Training continues on the graph without them.
 
 after = result["retrain"].as_run().train(5)
-print(
-    len(run.model.graph.edges), "edges before,", len(after.model.graph.edges), "after"
-)
+print(after)

@@ -37,7 +37,6 @@ result = dfl.benchmark(
     request=request,
     protocols=[Shrink(), "newton-fisher", "fine-tune", "retrain"],
     seeds=[0, 1, 2],
-    rounds=100,
     folder="runs/backdoor",
 )
 result.to_latex("table.tex", document=True)
@@ -59,7 +58,7 @@ sweep = dfl.Sweep(
     base={
         "topology": {"use": "ring", "n": 16},
         "data": {"use": "digits", "partition": {"use": "dirichlet", "alpha": 0.1}},
-        "training": {"rounds": 100, "local": {"learning_rate": 1.0}},
+        "training": {"converge": True},
         "forget": dfl.ForgetRequest.samples(peer=3, fraction=0.2),
         "unlearning": [{"use": "newton-fisher", "recovery_rounds": 20}],
         "evaluation": {"metrics": ["test-accuracy"]},
@@ -81,7 +80,8 @@ print(results)
 # and its peers drift towards their own classes. They still beat retraining, because the
 # correction gave them a common model. The figure has the width of a column.
 
-style = {"size": "column", "font": "serif", "font_size": 8}
-figure = dfl.plot(results, "privacy-utility", overlay="topology", **style)
+figure = dfl.plot(
+    results, "privacy-utility", overlay="topology", size="column", font="serif"
+)
 figure.save("privacy.pdf")
 figure.save("privacy.png")

@@ -24,6 +24,7 @@ _FRACTIONS = (TRIGGER, CLASS, "forget-accuracy")
 _ERRORS = ("forget-loss", "forget-mse")
 _LITTLE = 0.1  # of the change that retraining makes
 _ENOUGH = 0.5
+_ENOUGH_IF_ESTIMATED = 0.55  # leaves room for the estimate's error
 _CLEAR_SAMPLES = 5
 _CLEAR_RISE = 0.5
 _UNCHANGED = 0.01
@@ -75,7 +76,8 @@ def forgetting_note(
     metric = next(iter(gone), "")
     # On clean samples, a classifier's small loss can double without any other effect.
     is_direct = metric != "forget-loss" or known == [metric]
-    if not (metric and is_direct and gone[metric] < _ENOUGH):
+    enough = _ENOUGH_IF_ESTIMATED if estimated else _ENOUGH
+    if not (metric and is_direct and gone[metric] < enough):
         return ""
     change = _change(metric, before, after)
     if not estimated:

@@ -263,7 +263,7 @@ class TuneResult:
             yield (
                 f"{name}: tuning lowers the accuracy from "
                 f"{_percent(search.trials[0].accuracy)} % to "
-                f"{_percent(trial.accuracy)} %; see to_frame() for more accurate trials."
+                f"{_percent(trial.accuracy)} %; see to_frame() for the other trials."
             )
         if trial.reason:
             yield f"In some settings, {missing_note(name, trial.reason)}"

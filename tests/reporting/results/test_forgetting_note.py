@@ -7,6 +7,7 @@ import pytest
 from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
 
 NOTHING, MAYBE, CERTIFIED = "forgot almost nothing", "may have forgotten", "refutes"
+PART = "only in part"
 
 
 @pytest.mark.parametrize(
@@ -16,7 +17,8 @@ NOTHING, MAYBE, CERTIFIED = "forgot almost nothing", "may have forgotten", "refu
         ("attack-success", (0.98, 0.97, 0.01), "heuristic", 10, NOTHING),
         ("attack-success", (0.98, 0.97, 0.01), "certified", 10, CERTIFIED),
         ("attack-success", (0.98, 0.97, 0.01), "exact", 10, ""),
-        ("attack-success", (0.98, 0.80, 0.01), "none", 10, ""),
+        ("attack-success", (0.98, 0.51, 0.01), "none", 10, PART),
+        ("attack-success", (0.98, 0.48, 0.01), "none", 10, ""),
         ("attack-success", (0.98, math.nan, 0.01), "none", 10, ""),
         ("forget-accuracy", (0.95, 0.99, 0.5), "none", 100, NOTHING),
         ("forget-accuracy", (1.0, 1.0, 0.98), "none", 1000, ""),  # retraining knows it
@@ -42,19 +44,21 @@ def test_the_note_says_no_more_than_the_scores_show(
         retrained=again[0] if again else {},
         samples=samples,
     )
-    assert [w for w in (NOTHING, MAYBE, CERTIFIED) if w in note] == [words] * bool(
+    assert [w for w in (NOTHING, PART, MAYBE, CERTIFIED) if w in note] == [
         words
-    )
+    ] * bool(words)
     assert bool(note) == bool(words)
 
 
-def test_progress_on_one_telling_score_is_enough():
+def test_the_most_direct_score_decides():
     before = {"attack-success": 0.9, "forget-accuracy": 1.0}
     again = {"attack-success": 0.0, "forget-accuracy": 0.1}
     worlds = {"before": before, "retrained": again}
     assert forgetting_note("it", "none", after=before, **worlds) == (
         "it forgot almost nothing: the peers' mean attack success rate stayed at "
-        "90.0 %, whereas retraining gives 0.0 %."
+        "90.0 %, whereas retraining gives 0.0 %. Use 'retrain'."
     )
     after = before | {"forget-accuracy": 0.2}
+    assert forgetting_note("it", "none", after=after, **worlds)
+    after = before | {"attack-success": 0.2}
     assert not forgetting_note("it", "none", after=after, **worlds)

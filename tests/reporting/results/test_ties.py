@@ -1,8 +1,7 @@
-"""A benchmark marks every mean that cannot be told from the best."""
+"""A benchmark marks every mean that lies within a margin of the best."""
 
 import numpy as np
 import pytest
-from scipy.stats import ttest_ind
 
 from dfl_unlearn.reporting.results.comparison_rows import Row, text_table
 from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
@@ -23,16 +22,16 @@ def marked(metric, runs):
 
 
 @pytest.mark.parametrize(("metric", "sign"), [("gap", 1), ("test-accuracy", -1)])
-def test_the_ties_are_those_of_welchs_test_on_the_runs(metric, sign):
+def test_a_tie_is_within_one_point_however_noisy_the_runs_are(metric, sign):
     noise = np.array([-0.01, 0.0, 0.01])
-    runs = {f"p{k}": 0.5 + sign * k / 200 + (1 + k % 3) * noise for k in range(20)}
-    expected = {
-        name
-        for name, values in runs.items()
-        if ttest_ind(values, runs["p0"], equal_var=False).pvalue >= 0.05
-    }
-    assert 3 < len(expected) < 17
-    assert marked(metric, runs) == expected
+    runs = {f"p{k}": 0.5 + sign * 0.004 * k + 3 * k * noise for k in range(10)}
+    assert marked(metric, runs) == {"p0", "p1", "p2"}
+
+
+def test_other_units_tie_as_printed_and_the_reference_attack_is_never_marked():
+    runs = {"retrain": [0.5], "a": [0.6001], "b": [0.6003], "c": [0.602]}
+    assert marked("mia-loss-auc", runs) == {"a", "b"}
+    assert not marked("mia-reference-auc", runs)
 
 
 def test_means_on_both_sides_of_retraining_tie_by_their_distance():
@@ -58,4 +57,4 @@ def test_every_format_marks_the_ties_and_says_how():
         (table.to_latex(document=False), r"\textbf{"),
     ):
         assert [x for x in (11, 12, 81) if f"{mark}{x}.0" in text] == [11, 12]
-        assert "Welch" in text
+        assert "one point" in text

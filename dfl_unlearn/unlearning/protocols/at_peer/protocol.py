@@ -2,20 +2,7 @@
 
 A method may access only its peer's samples, past states and model; see
 ``unlearning.single_model.build_task``. For the effect of gossip on a local correction,
-see ``unlearning.requests.correction_dilution``. ``reentry`` selects how the correction
-reaches the other peers:
-
-==================  ================================================================
-``requester``       only the owners' models change
-``scaled``          the owners' change is scaled by N, so that the mean moves by it
-``delta``           the change is broadcast; peer j adds a_j times it
-``mean_delta``      every peer adds the owners' mean change, then all train
-``all``             every other peer runs a counterpart on its local retain set
-``notify``          the request is flooded; every peer in reach runs the method too
-``pinned``          the owner stores the change separately and never mixes it
-``maintain``        the owner repeats steps while its forget accuracy is high
-``rewind_network``  all peers rewind and retrain without the forget set (``r2d``)
-==================  ================================================================
+see ``unlearning.requests.correction_dilution``.
 
 With more than one peer, a method's own certificate always becomes ``heuristic``: its
 proof assumes one model trained on local data, whereas the trajectory came from gossip,
@@ -92,10 +79,23 @@ class AtPeer(AtPeerFields, SupportAttributes):
 
     By default only the owners' models change. To make the network forget, pass the
     method or its name as the protocol, as in ``unlearn(run, request, "salun")``.
+    The values of ``reentry`` are:
+
+    ==================  ================================================================
+    ``requester``       only the owners' models change
+    ``scaled``          the owners' change is scaled by N, so that the mean moves by it
+    ``delta``           the change is broadcast; peer j adds a_j times it
+    ``mean_delta``      every peer adds the owners' mean change, then all train
+    ``all``             every other peer runs a counterpart on its local retain set
+    ``notify``          the request is flooded; every peer in reach runs the method too
+    ``pinned``          the owner stores the change separately and never mixes it
+    ``maintain``        the owner repeats steps while its forget accuracy is high
+    ``rewind_network``  all peers rewind and retrain without the forget set (``r2d``)
+    ==================  ================================================================
 
     Attributes:
         method: The method, or its registered name.
-        reentry: How the result reaches the other peers; see the module docstring.
+        reentry: How the result reaches the other peers.
             ``delta`` sends a function of the forget set without noise. A ``pinned``
             change is lost if another protocol follows.
         gossip_rounds: Number of gossip rounds afterwards. With ``mean_delta``, None is
