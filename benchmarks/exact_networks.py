@@ -6,6 +6,10 @@ Needs ``DFL_UNLEARN_DATA``.
 
     python benchmarks/exact_networks.py                # all settings, half an hour
     python benchmarks/exact_networks.py graph server
+    python benchmarks/exact_networks.py server --factors 2 4 8 16
+
+With ``--factors``, training takes that multiple of its learning rate with which
+``retrain`` is most accurate on another seed.
 """
 
 import argparse
@@ -19,8 +23,10 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import pandas as pd
 
 import dfl_unlearn as dfl
+from dfl_unlearn.errors import NumericalError
 
 PEERS, SEEDS = 32, (61, 62, 63)
+TUNING_SEED = 60
 COSTS = {
     "gradients": "gradient_evaluations",
     "bytes": "payload_bytes",
@@ -35,6 +41,7 @@ class Setting:
     topology: str = "random-regular"
     local: dict = field(default_factory=dict)
     others: tuple = ()
+    factor: float = 1.0
 
 
 LINEAR_DECAY = tuple((t, 1 - t / 300) for t in range(10, 300, 10))
@@ -63,11 +70,16 @@ def trained(setting, seed):
         topology = dfl.load_topology(topology, n=PEERS, degree=4, seed=seed)
     config = dfl.converging(data, setting.model, seed=seed)
     local = replace(config.local, **setting.local)
+    local = replace(local, learning_rate=setting.factor * local.learning_rate)
     config = replace(config, local=local, evaluate_every=0, evaluate_rows=100)
     # Neither kind of retraining reads the trained models, so one round stands for them.
     rounds = config.rounds if setting.others else 1
     run = dfl.simulate(topology, data, setting.model, replace(config, rounds=rounds))
     return run.replaced(config=config)
+
+
+def accuracy_of(outcome):
+    return dfl.evaluate(outcome, "test-accuracy", "after").rows[0]["value"]
 
 
 def measure(setting, seed):
@@ -78,18 +90,36 @@ def measure(setting, seed):
         outcome = dfl.unlearn(run, request, name)
         seconds = time.process_time() - began
         costs = {title: getattr(outcome.cost, key) for title, key in COSTS.items()}
-        accuracy = dfl.evaluate(outcome, "test-accuracy", "after").rows[0]["value"]
-        rows[name] = costs | {"CPU time": seconds, "accuracy": accuracy}
+        rows[name] = costs | {"CPU time": seconds, "accuracy": accuracy_of(outcome)}
     table = pd.DataFrame(rows).T
     table[[*COSTS, "CPU time"]] /= table.loc["retrain"].drop("accuracy")
     return 100 * table
 
 
+def tuned(setting, factors):
+    accuracies = {}
+    for factor in factors:
+        try:
+            run = trained(replace(setting, factor=factor, others=()), TUNING_SEED)
+            outcome = dfl.unlearn(run, dfl.ForgetRequest.whole_peer(0), "retrain")
+        except NumericalError:
+            continue
+        accuracies[factor] = accuracy_of(outcome)
+        rate = run.config.local.learning_rate
+        print(f"learning rate {rate:g}: {accuracies[factor]:.1%}", flush=True)
+    return replace(setting, factor=max(accuracies, key=accuracies.get))
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("settings", nargs="*", default=SETTINGS)
-    for name in parser.parse_args().settings:
-        seeds = pd.concat([measure(SETTINGS[name], seed) for seed in SEEDS])
+    parser.add_argument("--factors", nargs="+", type=float)
+    arguments = parser.parse_args()
+    for name in arguments.settings:
+        setting = SETTINGS[name]
+        if arguments.factors:
+            setting = tuned(setting, arguments.factors)
+        seeds = pd.concat([measure(setting, seed) for seed in SEEDS])
         medians = seeds.groupby(level=0, sort=False).median()
         print(name, medians.round(1).to_string(), sep="\n", flush=True)
 

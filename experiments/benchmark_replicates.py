@@ -7,7 +7,8 @@ also selects the requester and the class, and the time is CPU time.
 import time
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
@@ -22,14 +23,21 @@ from dfl_unlearn import (
     TrainedRun,
     Trigger,
     backdoored,
+    converging,
     load_topology,
     simulate,
     unlearn,
 )
-from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.data.validation_split import with_validation_as_test
+from dfl_unlearn.errors import DflUnlearnError, NumericalError
 from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK
 from dfl_unlearn.experiment.run_unlearning import planned
+from dfl_unlearn.reporting.results.matching_retraining import (
+    KEPT,
+    match_of,
+    signal_metric,
+)
 from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 from dfl_unlearn.reporting.results.ties import (
@@ -39,9 +47,18 @@ from dfl_unlearn.reporting.results.ties import (
 )
 from dfl_unlearn.unlearning.arguments import as_protocol_instance
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
+from dfl_unlearn.unlearning.forgetting_note import CLASS, TRIGGER
 
-SCORES = ("gap", "test-accuracy-kept", "forget-accuracy", "attack-success")
-COSTS = ("cost", "bytes", "simulated-time", "cpu-time", "preparation")
+SCORES = ("gap", KEPT, "forget-accuracy", TRIGGER, CLASS)
+COSTS = (
+    "cost",
+    "bytes",
+    "simulated-time",
+    "cpu-time",
+    "preparation",
+    "preparation-bytes",
+    "preparation-time",
+)
 SETTING = ["model", "topology", "request"]
 REFERENCES = ("before", "retrain", NOISE_FLOOR)
 DEFAULTS = "defaults"
@@ -60,6 +77,7 @@ class Scenario:
     model: str
     topology: str
     request: str
+    rate_factor: float = 1.0  # on the default learning rate
 
     def draw(self, seed: int) -> dict[str, Any]:
         """Return the arguments of ``simulate`` and the request, for a seed."""
@@ -77,13 +95,31 @@ class Scenario:
         topology: Any = self.topology
         if topology == "random-regular":
             topology = load_topology(topology, n=self.peers, degree=4, seed=seed)
+        config = converging(data, self.model, rounds=self.rounds, seed=seed)
+        rate = self.rate_factor * config.local.learning_rate
         return {
             "topology": topology,
             "data": data,
             "model": self.model,
-            "rounds": self.rounds,
+            "config": replace(config, local=replace(config.local, learning_rate=rate)),
             "request": request,
         }
+
+
+def with_tuned_training(
+    scenario: Scenario, factors: Sequence[float], *, seed: int
+) -> Scenario:
+    """Choose the factor on the learning rate by the accuracy on validation samples."""
+    accuracies = {}
+    for factor in factors:
+        arguments = replace(scenario, rate_factor=factor).draw(seed)
+        request = arguments.pop("request").resolve(arguments["data"])
+        arguments["data"] = with_validation_as_test(arguments["data"], [request], seed)
+        with suppress(NumericalError), warnings.catch_warnings(action="ignore"):
+            accuracies[factor] = simulate(**arguments).history.final.accuracy[-1].mean()
+    return replace(
+        scenario, rate_factor=max(accuracies, key=accuracies.get, default=1.0)
+    )
 
 
 def replicate(
@@ -97,7 +133,7 @@ def replicate(
     )
     tried = {(DEFAULTS, NOISE_FLOOR): independent}
     tried |= {key: as_protocol_instance(one) for key, one in protocols.items()}
-    run = planned(simulate(**arguments, seed=seed), tried.values())
+    run = planned(simulate(**arguments), tried.values())
     retrained, retraining_seconds = timed(run, request, Retrain(), reference=True)
     results = {(DEFAULTS, "retrain"): (retrained, retraining_seconds)}
     refusals = []
@@ -122,6 +158,8 @@ def replicate(
             "simulated-time": outcome.cost.simulated_seconds / unit.simulated_seconds,
             "cpu-time": seconds / retraining_seconds,
             "preparation": preparation.gradient_evaluations / unit.gradient_evaluations,
+            "preparation-bytes": preparation.payload_bytes / unit.payload_bytes,
+            "preparation-time": preparation.simulated_seconds / unit.simulated_seconds,
             "claim": outcome.certificate.status if outcome.certificate else "none",
         }
     yield from refusals
@@ -161,9 +199,11 @@ def scores(frame: pd.DataFrame, world: str) -> dict[str, float]:
 
 
 def averaged(replicates: pd.DataFrame) -> pd.DataFrame:
-    """Return means over the seeds, the weakest guarantee, and who has the best gap."""
+    """Return means over seeds, the weakest guarantee, the best gaps and verdicts."""
     keys = [*SETTING, "budget", "method"]
-    replicates = replicates.reindex(columns=[*keys, *SCORES, *COSTS, "claim", "reason"])
+    replicates = replicates.reindex(
+        columns=[*keys, "seed", *SCORES, *COSTS, "claim", "reason"]
+    )
     groups = replicates.groupby(keys, sort=False)
     table = pd.DataFrame()
     for score in SCORES:
@@ -182,7 +222,29 @@ def averaged(replicates: pd.DataFrame) -> pd.DataFrame:
     )
     table["runs"] = groups["gap"].count()
     table["reason"] = groups["reason"].first()
+    for key, columns in verdicts(replicates):
+        for name, value in columns.items():
+            table.loc[key, name] = value
     return table.reset_index()
+
+
+def verdicts(replicates: pd.DataFrame) -> Iterator[tuple[tuple, dict[str, Any]]]:
+    """Yield each row's key, and the columns on whether it matches retraining."""
+    for setting, rows in replicates.dropna(subset="gap").groupby(SETTING):
+        by_row = {
+            key: own.set_index("seed")[list(SCORES)].to_dict("index")
+            for key, own in rows.groupby(["budget", "method"])
+        }
+        retrained = by_row[DEFAULTS, "retrain"]
+        worlds = {
+            seed: {"before": before, "reference": retrained[seed]}
+            for seed, before in by_row[DEFAULTS, "before"].items()
+        }
+        signal = signal_metric(list(worlds.values()))
+        for key, own in by_row.items() if signal else ():
+            match = match_of(((k, worlds[k] | {"after": own[k]}) for k in own), signal)
+            match = match._replace(complete=len(own) == len(worlds))
+            yield (*setting, *key), match.columns()
 
 
 def best_or_tied(

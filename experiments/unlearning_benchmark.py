@@ -22,10 +22,11 @@ the gap against the cost as ``.png``, and a LaTeX table per setting and budget. 
 again to resume. Its ``sweeps-*`` folder takes about 8 GB, and can be deleted
 afterwards.
 
-``data=mnist`` selects the settings ``MNIST``: all images, 32 peers, default training,
-a 4-regular graph and a server, and one budget. Each seed draws its own graph, partition
-(Dirichlet, alpha = 0.5), requester and class. The outputs are ``means.csv``, with costs
-as fractions of retraining's, and ``seeds.csv``.
+``data=mnist`` selects the settings ``MNIST``: all images, 32 peers, a tuned learning
+rate, a 4-regular graph and a server, and one budget for gradients, bytes and simulated
+time. Each seed draws its own graph, partition (Dirichlet, alpha = 0.5), requester and
+class. The outputs are ``means.csv``, with costs as fractions of retraining's, and
+``seeds.csv``.
 """
 
 import time
@@ -45,6 +46,7 @@ from benchmark_replicates import (
     averaged,
     replicate,
     warm_up,
+    with_tuned_training,
 )
 from settings import check_names, choose, folder_of, kept_lines, side_by_side
 
@@ -106,6 +108,8 @@ class Settings:
         requests: Names from ``REQUESTS``.
         protocols: Registered names, including ``retrain``.
         budgets: Limits on the gradients, in percent of retraining's.
+        other_limits: Further costs that they limit: ``bytes`` and ``time``.
+        rate_factors: With ``topologies``, factors to try on training's learning rate.
         trials: Trials per protocol, setting and budget.
         tuning_seeds: Seeds of the trials.
         seeds: Seeds of the published results.
@@ -125,6 +129,8 @@ class Settings:
     requests: tuple[str, ...] = tuple(REQUESTS)
     protocols: tuple[str, ...] = (*protocols.names(), *baselines.names())
     budgets: tuple[int, ...] = (5, 20, 50)
+    other_limits: tuple[str, ...] = ()
+    rate_factors: tuple[float, ...] = ()
     trials: int = 12
     tuning_seeds: tuple[int, ...] = (0,)
     seeds: tuple[int, ...] = (100, 101, 102)
@@ -151,14 +157,16 @@ MNIST = Settings(
     topologies=("random-regular", "server"),
     requests=("backdoor", "class"),
     protocols=(
-        *("retrain", "fast-retrain"),
+        *("retrain", "fast-retrain", "short-retrain"),
         *("newton-fisher", "one-shot-newton", "rr-du", "noisy-fine-tune"),
         *("dual-optim", "manif-smc", "r2d", "fine-tune"),
         *("fed-osd", "fed-quit", "negated-update"),  # the best on Fashion-MNIST
     ),
     budgets=(50,),
+    other_limits=("bytes", "time"),
+    rate_factors=(1.0, 2.0, 4.0, 8.0, 16.0),
     trials=8,
-    seeds=(500, 501, 502, 503, 504),
+    seeds=(600, 601, 602, 603, 604),
     peers=32,
     rows=60_000,
     test_rows=10_000,
@@ -201,6 +209,10 @@ def write_replicated(settings: Settings, folder: Path, sweeps: Path) -> None:
     tasks, values = [], {}
     for key in product(settings.models, settings.topologies, settings.requests):
         scenario = Scenario(**common, **dict(zip(SETTING, key, strict=True)))
+        scenario = with_tuned_training(
+            scenario, settings.rate_factors, seed=settings.tuning_seeds[0]
+        )
+        values[*key, DEFAULTS, "retrain"] = f"rate_factor={scenario.rate_factor:g}"
         setting = scenario.draw(settings.tuning_seeds[0]) | {"jobs": settings.jobs}
         tried: dict[tuple[str, str], Any] = {(DEFAULTS, name): name for name in names}
         for budget in settings.budgets:
@@ -249,7 +261,7 @@ def tuned(
         **setting,
         protocols=list(settings.protocols),
         trials=settings.trials,
-        max_cost=budget / 100,
+        max_cost=dict.fromkeys(("gradients", *settings.other_limits), budget / 100),
         seeds=settings.tuning_seeds,
         folder=folder,
     )

@@ -4,10 +4,13 @@ import sys
 from types import SimpleNamespace
 
 import pytest
+import torch
+from torch.utils.checkpoint import checkpoint
 
 from dfl_unlearn.data.formats import mnist_cifar
 from dfl_unlearn.engine.ray import runtime
 from dfl_unlearn.errors import DependencyError, RayVersionError
+from dfl_unlearn.models.modules import activation_checkpoints
 
 CIFAR = SimpleNamespace(loader="CIFAR10", digests={})
 
@@ -31,3 +34,12 @@ def test_a_torchvision_that_would_unpickle_unverified_files_is_refused(monkeypat
     monkeypatch.delattr(datasets.CIFAR10, "_load_meta")
     with pytest.raises(DependencyError, match=r"must have CIFAR10\._load_meta"):
         mnist_cifar._verified_dataset_class(CIFAR)
+
+
+def test_a_torch_whose_checkpoints_cannot_be_replaced_refuses_only_those(monkeypatch):
+    monkeypatch.setattr(activation_checkpoints, "_ORIGINAL", {})
+    guarded = activation_checkpoints.without_checkpoints()
+    x = torch.ones(2, requires_grad=True)
+    assert guarded(torch.sin)(x).equal(x.sin())
+    with pytest.raises(DependencyError, match="activation checkpoints"):
+        guarded(checkpoint)(torch.sin, x, use_reentrant=False)

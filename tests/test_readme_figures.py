@@ -122,7 +122,15 @@ def test_the_figures_on_cifar10_are_those_of_the_committed_table():
 
 @pytest.fixture(scope="module")
 def mnist():
-    return pd.read_csv(EXPECTED / "unlearning_benchmark_mnist.csv")
+    """The committed means; gaps tie within a point, which exceeds the noise floor."""
+    table = pd.read_csv(EXPECTED / "unlearning_benchmark_mnist.csv")
+    rivals = table[~table.method.isin([*REFERENCES.values(), "retrain"])].query(
+        "runs == 5"
+    )
+    best = rivals.groupby(["model", "topology", "request", "budget"]).gap.transform(
+        "min"
+    )
+    return table.assign(**{"best-gap": table.gap - best <= 0.01})
 
 
 def mnist_rows(mnist, label, words):

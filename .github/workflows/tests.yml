@@ -70,3 +70,18 @@ jobs:
           python-version: "3.11"
       - run: python -m pip install -c constraints.txt -e '.[dev]'
       - run: python -m pytest -m ${{ matrix.mark }}
+
+  newest:
+    name: newest dependencies
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: python -m pip install -e '.[dev]'
+      - run: python -m pytest -n 2 --dist worksteal -m 'not slow and not chaos and not alone'

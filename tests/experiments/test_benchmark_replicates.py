@@ -31,10 +31,8 @@ def test_a_seed_draws_the_partition_and_the_requester(scenario):
     assert first["request"].peers != other["request"].peers
 
 
-@pytest.mark.parametrize(
-    ("floor", "best"), [(0.0, ["best", "noisy"]), (0.6, ["best", "close", "noisy"])]
-)
-def test_gaps_tie_within_their_noise_or_the_noise_floor(replicates, floor, best):
+@pytest.mark.parametrize(("floor", "best"), [(0.0, ["best"]), (0.6, ["best", "close"])])
+def test_gaps_tie_within_the_margin_or_the_noise_floor(replicates, floor, best):
     gaps = {
         "best": [0.9, 1.0, 1.1],
         "close": [1.4, 1.5, 1.6],
@@ -58,14 +56,24 @@ def test_the_means_are_those_of_compare_and_are_computed_once(scenario, monkeypa
     for seed in (1, 2):
         setting = scenario.draw(seed)
         request = setting.pop("request")
-        run = simulate(**setting, seed=seed)
+        run = simulate(**setting)
         result = compare(run, request, "fine-tune", metrics="gap")
         gaps.append(result.to_frame()["gap"]["fine-tune"])
     row = means.loc["defaults", "fine-tune"]
     assert row["gap"] == pytest.approx(sum(gaps) / 2, rel=1e-5)
+    assert means["matches-retraining"]["defaults", "retrain"] == "yes"
     assert row["cost"] == means["cost"]["50", "fine-tune"] == 0.5
     assert "must have features" in means["reason"]["defaults", "manif-smc"]
     written = path.read_bytes()
     monkeypatch.setattr(script, "replicate", None)
     script.main(arguments)
     assert path.read_bytes() == written
+
+
+@pytest.mark.long
+def test_training_is_tuned_before_the_protocols(replicates, scenario):
+    tuned = replicates.with_tuned_training(scenario, [1e-4, 1.5, 1e-3], seed=0)
+    usual = simulate(
+        "ring", scenario.draw(3)["data"], "logistic", rounds=20
+    ).config.local
+    assert tuned.draw(3)["config"].local.learning_rate == 1.5 * usual.learning_rate

@@ -50,7 +50,7 @@ _BUILT_IN = {
     "langevin": MethodStyle("#a0b890", "diamond-wide"),
     "certified-removal": MethodStyle("#005860", "star-square"),
     "original": MethodStyle("#8888c8", "hexagram"),
-    "short-retrain": MethodStyle("#584848", "star-square", 45),
+    "short-retrain": MethodStyle("#584848", "pentagon", 90),
 }
 _SPARE = (
     MethodStyle("#c0a8f8", "triangle-ne"),
