@@ -83,6 +83,7 @@ BACK_REFERENCES = {
     ("data.graph_requests", "data.forget"),
     ("evaluation.metrics", "evaluation.evaluate_outcome"),
     ("models.modules.dry_run", "models.flat"),
+    ("unlearning.forgetting_scores", "unlearning.contracts"),
 }
 
 # Libraries that a plain simulation has no use for.

@@ -146,7 +146,7 @@ def test_a_run_says_that_it_started_from_given_weights(run, monkeypatch):
 def test_an_outcome_prints_in_a_few_lines(outcome):
     text = str(outcome)
     assert "all data of peer 1 (bob)" in text
-    assert "certified: ε = 1, δ = 1e-05 (joint)" in text
+    assert "certified: ε = 1, δ = 1e-05 (covers the final models)" in text
     assert f"{outcome.cost.messages:,} messages" in text
     assert len(text.splitlines()) <= 7
     assert "tensor" not in text + repr(outcome)
@@ -157,7 +157,7 @@ def test_the_printed_accuracy_is_the_evaluated_one(outcome):
     from dfl_unlearn import evaluate
 
     found = evaluate(outcome, "test-accuracy", worlds="after").rows[0]["value"]
-    assert f"test accuracy  {found:.4f}, before" in str(outcome)
+    assert f"test accuracy    {found:.4f}, before" in str(outcome)
 
 
 def test_names_of_users_cannot_write_to_the_terminal_or_the_page(run):

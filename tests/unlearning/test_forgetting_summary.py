@@ -120,20 +120,32 @@ def test_for_network_changes_only_the_given_options():
 def test_a_target_takes_the_first_sufficient_factor_and_counts_its_passes(poisoned):
     run, request = poisoned
     weak = AtPeer.for_network("random-label", gossip_rounds=0)
+    optimizer = replace(weak.method.optimizer, learning_rate=0.005)
+    weak = replace(weak, method=replace(weak.method, optimizer=optimizer))
     weak = replace(weak, budget=replace(weak.budget, max_steps=1))
     plain = unlearn(run, request, weak)
-    aimed = unlearn(run, request, replace(weak, target_forget_accuracy=0.1))
+    aimed = unlearn(run, request, replace(weak, target_forget_accuracy=0.7))
     change = plain.state.params - run.state.params
     forget = run.data.store.inputs[plain.request.mask(run.data)]
     factors = [1, 1.5, 2, 3, 4, 6, 8, 12, 16]
     models = [run.state.params + factor * change for factor in factors]
     hits = [run.model.predict(rows[3], forget).argmax(1) == 0 for rows in models]
-    first = next(k for k, hit in enumerate(hits) if hit.float().mean() <= 0.1)
+    first = next(k for k, hit in enumerate(hits) if hit.float().mean() <= 0.7)
     assert first > 0
     torch.testing.assert_close(aimed.state.params, models[first])
     extra = aimed.cost.sample_gradients - plain.cost.sample_gradients
     assert extra == (first + 2) * round(run.data.sizes[3] / 3)
     assert "target_forget_accuracy" not in form_of(weak)
+    # A lower target is given up at the last factor that spares the retain set.
+    kept = (run.data.owner == 3) & ~plain.request.mask(run.data)
+    inputs, labels = run.data.store.inputs[kept], run.data.store.labels[kept]
+    original, *accuracies = (
+        (run.model.predict(rows[3], inputs).argmax(1) == labels).float().mean()
+        for rows in (run.state.params, *models)
+    )
+    harmful = next(k for k, x in enumerate(accuracies) if x < original - 0.1)
+    stopped = unlearn(run, request, replace(weak, target_forget_accuracy=0))
+    torch.testing.assert_close(stopped.state.params, models[harmful - 1])
 
 
 def test_a_target_spares_the_retain_set_and_says_when_it_is_missed(poisoned):

@@ -56,8 +56,8 @@ def test_by_default_a_large_request_is_carried_out_with_a_note(run):
     outcome = unlearn(run, LARGE, "newton-fisher")
     assert outcome.status == "complete"
     assert outcome.notes == (
-        "screening advises against requests like this one: 15% of peer 1's samples "
-        "within 100 rounds (3 now and 0 before, of 20), above max_share 10%",
+        "this request is large, which may cost accuracy: 15% of peer 1's samples "
+        "within 100 rounds (3 now and 0 before, of 20)",
     )
     assert unlearn(run, SMALL, "newton-fisher").notes == ()
 

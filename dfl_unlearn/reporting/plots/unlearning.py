@@ -29,6 +29,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import fits_small_panels, network_panels
 from dfl_unlearn.reporting.results.comparison_rows import CLASS, TRIGGER, Column
+from dfl_unlearn.reporting.results.default_attack import describe_chance
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
     PeerPanel,
@@ -85,9 +86,11 @@ class MetricScale:
         if column.metric in (TRIGGER, CLASS, "contains"):  # pale must mean forgotten
             low = 0.0
         if column.metric.startswith("mia-") and column.metric.endswith("-auc"):
-            # An attack learns something on either side of chance.
-            reach = max(high - 0.5, 0.5 - low, _LEAST_RANGE)
-            colours, low, high = _TWO_SIDED, 0.5 - reach, 0.5 + reach
+            # An attack learns something on either side of retraining's value.
+            ranges = chance_of_attack(column.metric, panels)
+            centre = ranges[0][0] if len(ranges) == 1 else 0.5
+            reach = max(high - centre, centre - low, _LEAST_RANGE)
+            colours, low, high = _TWO_SIDED, centre - reach, centre + reach
         elif column.unit == "fraction" and 0 <= low <= high <= 1:
             step = 1.0 if high - low > 0.5 else _LEAST_RANGE
             low = min(step * np.floor(low / step), 1 - step)
@@ -102,7 +105,7 @@ class MetricScale:
         self.colours = colours.with_extremes(bad=_NO_VALUE, under=colours(0.0))
         self.caption = f"{column.title} at each peer"
         if colours is _TWO_SIDED:
-            chance = chance_of_attack(column.metric, panels) or "0.5 is chance"
+            chance = describe_chance(ranges) or "0.5 is chance"
             self.caption += (
                 f" ({chance.removeprefix('MIA AUC of ')}, and does not exclude leakage)"
             )

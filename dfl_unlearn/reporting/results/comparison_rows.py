@@ -469,8 +469,8 @@ def text_table(
             texts[COLUMNS[RECOVERY]] = "class kept"
         return [
             name,
-            *(texts[column] for column in columns),
             *(row.match.cells() if row.match else ["", "", ""]) * judged,
+            *(texts[column] for column in columns),
             *[row.verdict] * verified,
             *[format_epsilon(row.retained_epsilon)] * private,
             row.guarantee,
@@ -497,20 +497,26 @@ def text_table(
         noise_floor=any(row.method == NOISE_FLOOR for row in rows),
     )
     margin = TIE_MARGIN if ties else 0.0
-    best = [set(_best_cells(own, columns, reference, margin)) for _, own in sections]
+    leading = len(MATCH_TITLES) * judged
+    best = [
+        {
+            (k, leading + place)
+            for k, place in _best_cells(own, columns, reference, margin)
+        }
+        for _, own in sections
+    ]
     if judged:
         caption += f" {MATCH_CAPTION}"
         ties = f"a match, {ties}"
-        place = len(columns) + len(MATCH_TITLES)
         for marked, (_, section) in zip(best, sections, strict=True):
             verdicts = enumerate(row.match and row.match.verdict for row in section)
-            marked |= {(k, place) for k, verdict in verdicts if verdict == "yes"}
+            marked |= {(k, leading) for k, verdict in verdicts if verdict == "yes"}
     titles = (c.title + " (%)" * (c.unit == "fraction") for c in columns)
     return TextTable(
         head=[
             "",
-            *titles,
             *MATCH_TITLES * judged,
+            *titles,
             *["verdict"] * verified,
             *[RETAINED_EPSILON] * private,
             "guarantee",
@@ -519,8 +525,11 @@ def text_table(
         caption=caption,
         legend=legend | row_legend(rows),
         notes=notes,
-        split_at=1 + sum(column not in COSTS for column in columns),
-        directions={k: direction_of(c.metric) for k, c in enumerate(columns, start=1)},
+        leading=leading,
+        split_at=1 + leading + sum(column not in COSTS for column in columns),
+        directions={
+            k: direction_of(c.metric) for k, c in enumerate(columns, 1 + leading)
+        },
         best=best,
         ties=ties,
     )

@@ -8,6 +8,7 @@ import textwrap
 import unicodedata
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core import validate
@@ -84,6 +85,7 @@ class TextTable:
         directions: Where each column is best, by its index in ``head``.
         best: For each section, the row and the column of each best value.
         ties: What ``best`` means if it allows for noise; all formats then mark it.
+        leading: The number of first columns that wide plain text shows apart.
     """
 
     head: Sequence[str]
@@ -95,6 +97,7 @@ class TextTable:
     directions: Mapping[int, Direction | None]
     best: Sequence[Collection[tuple[int, int]]]
     ties: str = ""
+    leading: int = 0
 
     def renamed(self, names: Mapping[str, str]) -> "TextTable":
         """Return the table with other names of rows; ``before`` names ``(before)``."""
@@ -140,7 +143,8 @@ class TextTable:
         widths[0] = max([0, *(len(r[0]) for _, rows in self.sections for r in rows)])
         parts = [range(1, size)]
         if sum(widths) + size + 1 > room and 1 < self.split_at < size - 1:
-            parts = [range(1, self.split_at), range(self.split_at, size)]
+            cuts = sorted({1, 1 + self.leading, self.split_at, size})
+            parts = [range(*ends) for ends in pairwise(cuts)]
         if terminal_width():  # it would break each row that is still too wide
             parts = [run for part in parts for run in _fitting(part, widths, room)]
 

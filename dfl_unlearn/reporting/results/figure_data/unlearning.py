@@ -24,7 +24,6 @@ from dfl_unlearn.reporting.results.default_attack import (
     LOSS_ATTACK,
     REFERENCE_ATTACK,
     attack_for,
-    describe_chance,
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     Floats,
@@ -119,10 +118,12 @@ def _default_panels(view: ResultsView) -> tuple[str, list[PeerPanel]]:
     )
 
 
-def chance_of_attack(metric: str, panels: Sequence[PeerPanel]) -> str:
-    """Describe an attack's range of chance; "" for others, or without retraining."""
+def chance_of_attack(
+    metric: str, panels: Sequence[PeerPanel]
+) -> list[tuple[float, float]]:
+    """Return retraining's AUC and its margin of chance, for each request with one."""
     if metric not in (LOSS_ATTACK, REFERENCE_ATTACK):
-        return ""
+        return []
     margin = metrics.get(metrics.built_in_name(CHANCE))
     ranges = []
     for outcome in {panel.outcome.request: panel.outcome for panel in panels}.values():
@@ -130,7 +131,7 @@ def chance_of_attack(metric: str, panels: Sequence[PeerPanel]) -> str:
             view = EvaluationView.of(outcome).at("reference")
             retrained = metric_at_all_peers(view, metric)[view.members].mean()
             ranges.append((float(retrained), float(margin(view))))
-    return describe_chance(ranges)
+    return [pair for pair in ranges if np.isfinite(pair).all()]
 
 
 def _retraining_looks_alike(tables: Sequence[ResultsTable], metric: str) -> bool:
