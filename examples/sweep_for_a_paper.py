@@ -76,9 +76,9 @@ results = dfl.SweepView.open("runs/epsilons")
 print(results)
 
 # %%
-# A smaller ε needs more noise. The ring mixes slowly, so it repairs less of the damage,
-# and its peers drift towards their own classes. They still beat retraining, because the
-# correction gave them a common model. The figure has the width of a column.
+# A smaller ε needs more noise, which 20 rounds cannot repair. At ε = 0.1, the ring
+# beats retraining, because the correction gave its peers a common model. The figure
+# has the width of a column.
 
 figure = dfl.plot(
     results, "privacy-utility", overlay="topology", size="column", font="serif"

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.unlearning.recovery_curve import stratified
+from dfl_unlearn.unlearning.recovery_curve import stratified, stratified_index
 
 _NEIGHBOURS = 5
 _MOST_SAMPLES = 2048  # of each set
@@ -28,11 +28,12 @@ def contradicted_score(data: PeerData, forgotten: NDArray[np.bool_]) -> float:
     """Return the neighbours' forget accuracy or MSE if clearly bad, and else NaN."""
     size = min(_MOST_SAMPLES, _MOST_VALUES // max(data.store.inputs[0].numel(), 1))
     forget = stratified(data.store, forgotten, size)
-    retain = stratified(data.store, data.keep & ~forgotten, size)
+    index = stratified_index(data.store, data.keep & ~forgotten, size)
+    retain = TensorBatch(data.store.inputs[index], data.store.labels[index])
     if len(retain) < 10 * _NEIGHBOURS or len(forget) < _NEIGHBOURS:
         return math.nan
     scores = _neighbour_scores(forget, retain)
-    control = _neighbour_scores(retain, retain)
+    control = _neighbour_scores(retain, retain, _related(data, index))
     score = float(scores.mean())
     if data.num_classes:
         counts = retain.labels.bincount(minlength=data.num_classes).clamp_min(1)
@@ -47,14 +48,31 @@ def contradicted_score(data: PeerData, forgotten: NDArray[np.bool_]) -> float:
     return score if is_bad and is_clear else math.nan
 
 
-def _neighbour_scores(samples: TensorBatch, retain: TensorBatch) -> Tensor:
+def _related(data: PeerData, index: Tensor) -> Tensor:
+    """Return which pairs of samples belong to one peer, or to one record.
+
+    These resemble each other and are forgotten together, so the control must not
+    predict one from the other.
+    """
+    related = np.eye(len(index), dtype=np.bool_)
+    for groups in (data.owner, data.ids):
+        if groups is not None:
+            _, codes = np.unique(np.asarray(groups)[index.numpy()], return_inverse=True)
+            if codes.any():
+                related |= codes[:, None] == codes
+    return torch.from_numpy(related)
+
+
+def _neighbour_scores(
+    samples: TensorBatch, retain: TensorBatch, excluded: Tensor | None = None
+) -> Tensor:
     """Return each sample's share of neighbours with its label, or its squared error."""
     inputs = (
         batch.inputs.reshape(len(batch), -1).float() for batch in (samples, retain)
     )
     distances = torch.cdist(next(inputs), next(inputs))
-    if samples is retain:
-        distances.fill_diagonal_(math.inf)
+    if excluded is not None:
+        distances[excluded] = math.inf
     labels = retain.labels[distances.topk(_NEIGHBOURS, largest=False).indices]
     if samples.is_regression:
         return (labels.double().mean(dim=1) - samples.labels).square()

@@ -336,11 +336,16 @@ def triggered_samples(data: PeerData, most: int) -> TensorBatch | None:
 
 def stratified(batch: TensorBatch, among: NDArray[np.bool_], most: int) -> TensorBatch:
     """Return at most ``most`` of the marked samples, evenly spaced by label."""
+    index = stratified_index(batch, among, most)
+    return TensorBatch(batch.inputs[index], batch.labels[index])
+
+
+def stratified_index(batch: TensorBatch, among: NDArray[np.bool_], most: int) -> Tensor:
+    """Return the indices of the samples of ``stratified``."""
     index = torch.from_numpy(np.flatnonzero(among))
     if batch.labels.ndim == 1:
         index = index[batch.labels[index].argsort(stable=True)]
-    index = evenly_spaced(index, most)
-    return TensorBatch(batch.inputs[index], batch.labels[index])
+    return evenly_spaced(index, most)
 
 
 def evenly_spaced(index: Tensor, most: int) -> Tensor:

@@ -55,7 +55,7 @@ def test_resume_completes_a_sweep_whose_notes_appear_once(tmp_path):
 
 
 def test_resume_leaves_a_sweep_of_objects_to_its_program(tmp_path):
-    base = BASE | {"topology": nx.path_graph(4)}
+    base = BASE | {"topology": nx.path_graph(4), "training": {}}
     dfl.run_sweep(dfl.Sweep(base=base, axes={"training.rounds": [1]}), tmp_path, jobs=1)
     plan = (tmp_path / "sweep.json").read_bytes()
     result = CliRunner().invoke(app, ["resume", str(tmp_path)])

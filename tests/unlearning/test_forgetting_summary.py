@@ -179,3 +179,14 @@ def test_one_shot_continues_for_a_whole_peer_in_which_it_finds_nothing():
     with algorithms_of(VERSION_0_4):
         stored = unlearn(run, request, "one-shot-newton")
     assert stored.cost.sample_gradients == single.cost.sample_gradients
+
+
+def test_an_ordinary_patient_with_many_similar_visits_raises_no_alarm():
+    generator = torch.Generator().manual_seed(1)
+    patients = torch.randn(24, 1, 4, generator=generator)
+    visits = patients + 0.02 * torch.randn(24, 20, 4, generator=generator)
+    *parts, test = [(x[:, :3], x[:, 3]) for x in visits.view(4, 120, 4)]
+    run = simulate("path", PeerData.from_tensors(parts, test), "linear", rounds=30)
+    for first in range(0, 120, 20):
+        request = ForgetRequest.samples(1, range(first, first + 20))
+        assert not warns(unlearn(run, request, IDLE))

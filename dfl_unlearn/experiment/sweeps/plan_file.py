@@ -22,7 +22,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.experiment import Experiment, read_experiment, to_config
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
-from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs
+from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs, inputs_of
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.reporting.results.sweep_cases import (
     CASES,
@@ -129,8 +129,12 @@ def stored_sweep(root: Path) -> Sweep:
     try:
         with algorithms_of(algorithms_of_sweep(root)):
             cases = with_folder_version_defaults(root, sweep).cases()
-        if {case.name for case in cases} == {one["case"] for one in plan["cases"]}:
+        available = {case.name: set(inputs_of(case.experiment, {})) for case in cases}
+        needed = {one["case"]: set(one.get("inputs", ())) for one in plan["cases"]}
+        if available == needed:
             return sweep
+        if available.keys() == needed.keys():  # finished cases would count as outdated
+            reason = "cases that need their program's objects or code"
     except DflUnlearnError as error:
         reason = str(error)
     raise ConfigMismatchError(

@@ -111,7 +111,9 @@ def test_the_choice_is_the_best_trial_within_the_budget_and_resumes(tmp_path):
     assert own["eligible"].tolist() == [True, False, True, False]
     for _, rows in frame.groupby("method"):
         best = rows.query("eligible")["objective"].min()
-        assert rows.query("chosen")["objective"].tolist() == [best]
+        close = rows[rows["eligible"] & (rows["objective"] <= best + 0.005)]
+        assert rows.query("chosen")["cost"].tolist() == [close["cost"].min()]
+    tuned = replace(tuned, spares_accuracy=False)  # as in a folder of 0.4.0
     assert tuned.best[1] == ShortTraining(rounds=11, rate=0.0215)
     assert "rounds=11 rate=0.0215" in str(tuned)
     assert replace(tuned, max_cost=0.5).best[1] == ShortTraining()
