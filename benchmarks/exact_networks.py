@@ -6,7 +6,7 @@ Needs ``DFL_UNLEARN_DATA``.
 
     python benchmarks/exact_networks.py                # all settings, half an hour
     python benchmarks/exact_networks.py graph server
-    python benchmarks/exact_networks.py server --factors 2 4 8 16
+    python benchmarks/exact_networks.py server --factors 0.5 1 2 4 8 16
 
 With ``--factors``, training takes that multiple of its learning rate with which
 ``retrain`` is most accurate on another seed.

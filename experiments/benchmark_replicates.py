@@ -87,8 +87,15 @@ class Scenario:
             request = ForgetRequest.class_((FIRST_CLASS + seed) % data.num_classes)
         else:
             trigger = Trigger(size=2 if self.data == "digits" else 4, corner="top-left")
+            # Only images of other classes than the target can be poisoned.
+            others = float((data.local(requester).labels != 0).double().mean())
             data, request = backdoored(
-                data, trigger=trigger, target=0, fraction=0.7, peer=requester, seed=seed
+                data,
+                trigger=trigger,
+                target=0,
+                fraction=min(0.7, 0.99 * others),
+                peer=requester,
+                seed=seed,
             )
         if self.request == "peer":
             request = ForgetRequest.whole_peer(requester)

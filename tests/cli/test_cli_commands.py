@@ -82,9 +82,10 @@ def test_the_demo_tells_one_story_in_50_lines_of_80_columns(
     ]
     # The terminal leaves out the notes, so none may cast doubt on its tables.
     notes = re.findall('class="remark">(.*?)<', page.split("<h2>Influence in")[0])
-    assert len(notes) == 2
-    assert "noise of rr-du erases" in notes[0]
-    assert "needs precomputation" in notes[1]
+    assert len(notes) == 3
+    assert "fine-tune forgot only in part" in notes[0]  # as the table shows
+    assert "rr-du erases" in notes[1]
+    assert "needs precomputation" in notes[2]
     assert "Forgetting class 3" in page
 
 

@@ -27,6 +27,7 @@ ALLOWED = {
     # Others' code trains after the request, and is trusted to leave the rows alone.
     "newton-fisher": "certified_conditional",
     "noisy-fine-tune": "certified_conditional",
+    "short-retrain": "certified_conditional",
     "retrain": "certified_conditional",
     # They bound what they release, wherever they start, and list that trust too.
     "certified-removal": "certified_conditional",

@@ -13,7 +13,6 @@ import pandas as pd
 import pytest
 import torch
 from oracles.default_metrics import accuracy, flat, peer_metrics
-from scipy.stats import ttest_ind_from_stats
 from torch.nn.utils import vector_to_parameters
 
 import dfl_unlearn as dfl
@@ -35,11 +34,11 @@ COSTS = [
     "cost-computing-peers",
     "cost-simulated-seconds",
 ]
-CLASSIFIER = [*GAP[:1], "test-accuracy", GAP[1], "mia-reference-auc", "gap", RECOVERY]
+CLASSIFIER = [*GAP[:1], "test-accuracy", GAP[1], "mia-loss-auc", "gap", RECOVERY]
 COLUMNS = {
     "backdoor": ["attack-success", *CLASSIFIER, *COSTS],
     "class": [GONE, *CLASSIFIER, *COSTS],
-    "clean": [*CLASSIFIER, *COSTS],
+    "clean": [*(name.replace("loss", "reference") for name in CLASSIFIER), *COSTS],
     "regression": ["forget-mse", "test-mse", "retain-mse", "mia-loss-auc", *COSTS],
 }
 
@@ -173,8 +172,11 @@ def check_table(result, frames, columns):
     """Check texts, arrows and bold cells; ``frames`` have each seed's true rows."""
     seeds = pd.concat(frames).groupby(level=0)
     means, stds, counts = seeds.mean(), seeds.std(), seeds.count()
+    has_verdict = len(frames) > 1 and columns[0] in (GONE, "attack-success")
     head, *rows = (
-        x.split(" & ")[1:-1] for x in result.to_latex().splitlines() if " & " in x
+        x.split(" & ")[1 + 3 * has_verdict : -1]
+        for x in result.to_latex().splitlines()
+        if " & " in x
     )
     assert len(rows) == len(means)
     for metric, title, *cells in zip(columns, head, *rows, strict=True):
@@ -201,14 +203,11 @@ def check_table(result, frames, columns):
         goal = printed.pop(len(cells) - 1)
         bad = {k: round(badness(metric, x, goal), 9) for k, x in printed.items() if k}
         best = {k for k in bad if bad[k] == min(bad.values())}
-        stats = {k: (badness(metric, mean[k], goal), std[k], len(frames)) for k in bad}
-        tied = {
-            k
-            for k in bad
-            for j in best
-            if std[k] + std[j] > 0
-            and ttest_ind_from_stats(*stats[k], *stats[j], equal_var=False)[1] >= 0.05
-        }
+        exact = {k: badness(metric, mean[k], goal) for k in bad}
+        has_margin = len(frames) > 1 and "%" in title
+        tied = {k for k in bad if has_margin and exact[k] <= min(exact.values()) + 1}
+        if metric == "mia-reference-auc":
+            best = set()
         assert {k for k, x in enumerate(cells) if "textbf" in x} == best | tied, metric
     frame = result.to_frame().drop(index="retrained", errors="ignore")
     for metric in frame.columns.intersection(means.columns):

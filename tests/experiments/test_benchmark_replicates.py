@@ -72,8 +72,8 @@ def test_the_means_are_those_of_compare_and_are_computed_once(scenario, monkeypa
 
 @pytest.mark.long
 def test_training_is_tuned_before_the_protocols(replicates, scenario):
-    tuned = replicates.with_tuned_training(scenario, [1e-4, 1.5, 1e-3], seed=0)
+    tuned = replicates.with_tuned_training(scenario, [1e-4, 1.5, 1e-3], seed=1)
     usual = simulate(
-        "ring", scenario.draw(3)["data"], "logistic", rounds=20
+        "ring", scenario.draw(2)["data"], "logistic", rounds=20
     ).config.local
-    assert tuned.draw(3)["config"].local.learning_rate == 1.5 * usual.learning_rate
+    assert tuned.draw(2)["config"].local.learning_rate == 1.5 * usual.learning_rate

@@ -51,6 +51,7 @@ KEEPING = re.split(", | and ", KEEP_PRIVACY)
 REFUSING = {
     "cgu",
     "fast-retrain",
+    "short-retrain",
     "fed-eraser",
     "fed-osd",
     "fed-recovery",
