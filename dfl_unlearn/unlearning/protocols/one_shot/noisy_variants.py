@@ -334,8 +334,8 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         """Add the messages of the check and of the solver."""
         check = (
             "every peer receives the step without noise, to check it on retained "
-            "samples; their all-reduced losses, and the solver's sums if the step "
-            "overshoots, are not noised either. After the solver, no statistics are "
+            "samples; their all-reduced losses, and the solver's sums if it "
+            "continues, are not noised either. After the solver, no statistics are "
             "kept"
         )
         return (*super().exposure(run, request), check)
