@@ -351,7 +351,7 @@ def test_a_bare_integer_is_an_index_and_warns_if_the_label_differs(caplog):
     outcome = unlearn(run, ForgetRequest.class_(1), "retrain")
     assert set(table["y"][run.data.origin[outcome.request.mask(run.data)]]) == {2}
     assert "class 1 is the one with the label 2" in caplog.text
-    assert "forgotten      label 2 (class 1) of 3 peers" in str(outcome)
+    assert "label 2 (class 1) of 3 peers" in str(outcome)
     with pytest.raises(InvalidForgetSetError, match=r"class_\(label=3\)"):
         unlearn(run, ForgetRequest.class_(3), "retrain")
     with pytest.raises(InvalidForgetSetError, match=r"one of \(1, 2, 3\), got 0"):

@@ -125,12 +125,16 @@ def chance_of_attack(
     if metric not in (LOSS_ATTACK, REFERENCE_ATTACK):
         return []
     margin = metrics.get(metrics.built_in_name(CHANCE))
-    ranges = []
-    for outcome in {panel.outcome.request: panel.outcome for panel in panels}.values():
-        if outcome.reference is not None:
-            view = EvaluationView.of(outcome).at("reference")
-            retrained = metric_at_all_peers(view, metric)[view.members].mean()
-            ranges.append((float(retrained), float(margin(view))))
+    retrained = {
+        panel.outcome.request: panel
+        for panel in panels
+        if panel.world == "reference"
+        or (panel.world == "after" and _equals_reference(panel.outcome))
+    }
+    ranges = [
+        (panel.mean, float(margin(EvaluationView.of(panel.outcome))))
+        for panel in retrained.values()
+    ]
     return [pair for pair in ranges if np.isfinite(pair).all()]
 
 
