@@ -164,7 +164,7 @@ MNIST = Settings(
     ),
     budgets=(50,),
     other_limits=("bytes", "time"),
-    rate_factors=(1.0, 2.0, 4.0, 8.0, 16.0),
+    rate_factors=(0.5, 1.0, 2.0, 4.0, 8.0, 16.0),
     trials=8,
     seeds=(600, 601, 602, 603, 604),
     peers=32,
