@@ -12,8 +12,8 @@ from test_docs import ROOT, blocks
 ADDING = ROOT / "docs" / "adding.md"
 PLUGINS = ROOT / "tests" / "plugins"
 MODULES = sorted(path.stem for path in PLUGINS.glob("*.py"))
-TOML = [tomllib.loads(text) for text in blocks(ADDING, "toml").values()]
-GROUPS = next(table for table in TOML if "project" in table)["project"]["entry-points"]
+PROJECT = tomllib.loads((PLUGINS / "entry_points.toml").read_text())["project"]
+GROUPS = PROJECT["entry-points"]
 NAMES = {name: entry for group in GROUPS.values() for name, entry in group.items()}
 
 
@@ -28,12 +28,13 @@ def in_a_new_process(*arguments, path, cwd=ROOT):
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_the_page_shows_the_whole_file(module):
+def test_the_page_shows_or_links_the_whole_file(module):
     shown = blocks(ADDING, "python").values()
-    assert (PLUGINS / f"{module}.py").read_text() in shown
+    is_linked = f"(../tests/plugins/{module}.py)" in ADDING.read_text()
+    assert is_linked or (PLUGINS / f"{module}.py").read_text() in shown
 
 
-def test_the_page_shows_how_to_install_every_file():
+def test_every_file_has_an_entry_point():
     assert sorted({entry.split(":")[0] for entry in NAMES.values()}) == MODULES
 
 
@@ -79,9 +80,7 @@ def test_the_command_line_lists_what_is_installed(group, installed):
 
 @pytest.mark.long
 def test_a_configuration_file_uses_what_is_installed(installed, tmp_path):
-    file = tmp_path / "mine.toml"
-    texts = blocks(ADDING, "toml").values()
-    file.write_text(next(text for text in texts if "[[forget]]" in text))
+    file = PLUGINS / "experiment.toml"
     answer = in_a_new_process(
         *("-m", "dfl_unlearn", "run", file, "--runs", tmp_path / "runs", "--no-report"),
         path=[installed, PLUGINS],

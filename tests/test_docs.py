@@ -17,7 +17,14 @@ from dfl_unlearn.unlearning.contracts import methods, unlearners
 ROOT = Path(__file__).parent.parent
 PLUGINS = ROOT / "tests" / "plugins"
 DOCUMENTS = sorted(
-    [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "topologies/README.md"]
+    [
+        *ROOT.glob("*.md"),
+        *(ROOT / "docs").rglob("*.md"),
+        *(ROOT / "contributing").rglob("*.md"),
+        *(ROOT / "benchmarks").glob("*.md"),
+        *(ROOT / "experiments").glob("*.md"),
+        ROOT / "topologies/README.md",
+    ]
 )
 # As in pyproject.toml: importing Flower imports typer, which uses old names of click.
 WARNINGS = ("-W", "error", "-W", "ignore:'click:DeprecationWarning")
@@ -129,7 +136,6 @@ def test_files_that_are_named_exist(path):
         pytest.param(text, id=f"{path.relative_to(ROOT)}:{line}")
         for path in DOCUMENTS
         for line, text in blocks(path, "toml").items()
-        if path.name != "adding.md"  # needs plugins; see test_adding.py
     ],
 )
 def test_a_toml_block_is_a_valid_part_of_an_experiment_file(

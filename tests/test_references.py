@@ -16,6 +16,7 @@ FOLDERS = (
     "dfl_unlearn",
     "tests",
     "docs",
+    "contributing",
     "examples",
     "experiments",
     "benchmarks",
@@ -141,11 +142,15 @@ def test_links_to_headings_meet_one(path):
 
 
 def test_the_list_of_documents_has_all_of_them():
-    lists = (ROOT / "docs" / "README.md", ROOT / "docs" / "decisions" / "README.md")
+    lists = (
+        ROOT / "docs" / "README.md",
+        ROOT / "contributing" / "decisions" / "README.md",
+    )
     listed = {
         (path.parent / target).resolve()
         for path in lists
         for target in re.findall(r"\]\(([^)]+)\)", path.read_text())
     }
     pages = {*(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*.py")}
+    pages.update((ROOT / "contributing").rglob("*.md"))
     assert {path.resolve() for path in pages - {lists[0]}} - listed == set()

@@ -40,7 +40,7 @@ def gather(folder: Path, *, reuse: bool) -> None:
     (source / GALLERY / "_pages").mkdir(parents=True, exist_ok=True)
     write_reference(source / "reference")
 
-    decisions = ROOT / "docs" / "decisions" / "README.md"
+    decisions = ROOT / "contributing" / "decisions" / "README.md"
     [decided] = contents(decisions).values()
     menus = {
         ROOT / "README.md": _main_menu(),

@@ -9,7 +9,7 @@ checkpoint after it was taken, and the manifest lists their hashes.
 A checkpoint is written to a temporary directory, synced, renamed, synced again and read
 back; only then are older checkpoints removed. One that fails verification is renamed to
 ``*.bad`` and the next older one is used. For the reasons see
-``docs/decisions/0008-what-goes-on-after-a-kill.md``.
+``contributing/decisions/0008-what-goes-on-after-a-kill.md``.
 """
 
 import logging

@@ -5,7 +5,7 @@ Before that write the run is unchanged; after it, any process that opens the fol
 completes the commit. The attempt's ledger, state and certificate are copied, the copy
 is read back, and only then are the files derived from the forget set removed. Every
 step is idempotent. For the reasons see
-``docs/decisions/0008-what-goes-on-after-a-kill.md``.
+``contributing/decisions/0008-what-goes-on-after-a-kill.md``.
 """
 
 import logging

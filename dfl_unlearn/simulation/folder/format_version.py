@@ -1,7 +1,7 @@
 """Format version of a manifest: the lowest that no released version can misread.
 
 Readers ignore unknown entries. Formats 2 to 6 signal that some entries must not be
-ignored; without them an entry keeps its older meaning. See ``docs/formats.md``.
+ignored; without them an entry keeps its older meaning. See ``contributing/formats.md``.
 """
 
 from collections.abc import Mapping
