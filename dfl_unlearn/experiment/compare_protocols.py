@@ -24,13 +24,12 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.metrics import metrics as registered
 from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.run_unlearning import Refusal, try_protocols_on_requests
-from dfl_unlearn.reporting.results.comparison_rows import (
-    AGAINST_RETRAINING,
+from dfl_unlearn.reporting.results.comparison_rows import AGAINST_RETRAINING, Row
+from dfl_unlearn.reporting.results.default_attack import (
     LOSS_ATTACK,
     REFERENCE_ATTACK,
-    Row,
+    attack_for,
 )
-from dfl_unlearn.reporting.results.default_attack import attack_for
 from dfl_unlearn.reporting.results.missing_results import (
     error_class,
     is_crash,

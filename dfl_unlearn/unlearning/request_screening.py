@@ -3,8 +3,8 @@
 Requests can be attacks: floods that exhaust a privacy budget, or samples chosen to
 damage the model or to uncover a backdoor. Screening flags such requests. It proves
 nothing about them, and no certificate depends on it
-(``contributing/decisions/0006-screening-is-advice.md``). It is off by default; a service that
-accepts untrusted requests should enable it.
+(``contributing/decisions/0006-screening-is-advice.md``). It is off by default; a
+service that accepts untrusted requests should enable it.
 """
 
 from dataclasses import dataclass, replace

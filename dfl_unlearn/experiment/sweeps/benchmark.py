@@ -33,12 +33,8 @@ from dfl_unlearn.experiment.sweeps.plan_file import (
 from dfl_unlearn.experiment.sweeps.run import run_sweep
 from dfl_unlearn.experiment.sweeps.workers_argument import suggesting_jobs
 from dfl_unlearn.reporting.results.benchmark_table import FRAME_METRICS, BenchmarkTable
-from dfl_unlearn.reporting.results.comparison_rows import (
-    CLASS,
-    GRADED,
-    REFERENCE_ATTACK,
-)
-from dfl_unlearn.reporting.results.default_attack import CHANCE
+from dfl_unlearn.reporting.results.comparison_rows import GRADED
+from dfl_unlearn.reporting.results.default_attack import CHANCE, REFERENCE_ATTACK
 from dfl_unlearn.reporting.results.matching_retraining import KEPT
 from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan
 from dfl_unlearn.reporting.results.sweep_view import PLAN
@@ -51,6 +47,7 @@ from dfl_unlearn.unlearning.arguments import (
     as_request_list,
     warn_of_ambiguities,
 )
+from dfl_unlearn.unlearning.forgetting_note import CLASS
 
 if TYPE_CHECKING:
     from dfl_unlearn.reporting.plots.paper.figure import PaperFigure

@@ -28,7 +28,7 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 )
 from dfl_unlearn.reporting.plots.registry import plots
 from dfl_unlearn.reporting.plots.topology import fits_small_panels, network_panels
-from dfl_unlearn.reporting.results.comparison_rows import CLASS, TRIGGER, Column
+from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.default_attack import describe_chance
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
@@ -38,6 +38,7 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
     unlearning_panels,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.unlearning.forgetting_note import CLASS, TRIGGER
 
 _NO_VALUE = "#c4c9d1"
 _TWO_SIDED = LinearSegmentedColormap.from_list(

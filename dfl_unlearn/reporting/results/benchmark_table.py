@@ -24,7 +24,6 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     GRADED,
     RECOVERY,
     REFERENCES,
-    TRIGGER,
     Column,
     Row,
     as_verbatim,
@@ -60,6 +59,7 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     without_repeated_advice,
 )
 from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.forgetting_note import TRIGGER
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.tuned_settings import TUNING_SEED
 

@@ -17,12 +17,11 @@ from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.peer_answers import MOST_RETAINED
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.reporting.results.best_values import best_rows, competes
-from dfl_unlearn.reporting.results.default_attack import CHANCE, describe_chance
 from dfl_unlearn.reporting.results.default_attack import (
-    LOSS_ATTACK as LOSS_ATTACK,
-)
-from dfl_unlearn.reporting.results.default_attack import (
-    REFERENCE_ATTACK as REFERENCE_ATTACK,
+    CHANCE,
+    LOSS_ATTACK,
+    REFERENCE_ATTACK,
+    describe_chance,
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.matching_retraining import (
@@ -40,15 +39,7 @@ from dfl_unlearn.reporting.results.ties import (
 )
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.cost import Cost
-from dfl_unlearn.unlearning.forgetting_note import (
-    CLASS as CLASS,
-)
-from dfl_unlearn.unlearning.forgetting_note import (
-    CLEAR_DROP,
-)
-from dfl_unlearn.unlearning.forgetting_note import (
-    TRIGGER as TRIGGER,
-)
+from dfl_unlearn.unlearning.forgetting_note import CLASS, CLEAR_DROP, TRIGGER
 
 Scores = Mapping[str, float]
 

@@ -20,13 +20,11 @@ from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable, World
 from dfl_unlearn.reporting.results.comparison_rows import (
-    CLASS,
     COLUMNS,
     COSTS,
     FACTS,
     GRADED,
     REFERENCES,
-    TRIGGER,
     Column,
     Row,
     as_verbatim,
@@ -49,6 +47,7 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
 )
 from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.forgetting_note import CLASS, TRIGGER
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import ROUTE_NOTE
 from dfl_unlearn.unlearning.tuned_settings import tuning_seed_note
 

@@ -13,12 +13,7 @@ from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate_out
 from dfl_unlearn.evaluation.metric_by_round import metric_at_all_peers, metric_by_round
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable, World
-from dfl_unlearn.reporting.results.comparison_rows import (
-    CLASS,
-    REFERENCES,
-    TRIGGER,
-    Column,
-)
+from dfl_unlearn.reporting.results.comparison_rows import REFERENCES, Column
 from dfl_unlearn.reporting.results.default_attack import (
     CHANCE,
     LOSS_ATTACK,
@@ -32,6 +27,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.forgetting_note import CLASS, TRIGGER
 from dfl_unlearn.unlearning.forgetting_scores import forgets_poison
 
 _VISIBLE = 0.1  # change of a fraction at some peer by which it shows forgetting
