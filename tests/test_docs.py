@@ -63,7 +63,10 @@ def runnable():
     """Blocks to run; whole plugin files are run by test_adding.py instead."""
     files = {path.read_text() for path in PLUGINS.glob("*.py")}
     for path in DOCUMENTS:
-        for line, code in blocks(path, "python").items():
+        scripts = blocks(path, "python")
+        if path == ROOT / "README.md":  # its blocks continue each other
+            scripts = {min(scripts): "".join(scripts.values())}
+        for line, code in scripts.items():
             if code not in files:
                 yield path, line, code
 

@@ -11,6 +11,7 @@ from tests.test_docs import blocks, table_rows
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 RESULTS = ROOT / "docs" / "results.md"
+FURTHER = ROOT / "experiments" / "results.md"
 PAPERS = ROOT / "docs" / "papers.md"
 EXPECTED = ROOT / "experiments" / "expected"
 TABLE = EXPECTED / "certified_images.csv"
@@ -28,11 +29,21 @@ SELECTORS = {
     "defaults": ("budget", "defaults"),
 }
 METRICS = {
-    "gap": "gap",
+    "attack success": "attack-success",
+    "test accuracy": "test-accuracy-kept",
+    "left": "signal-left",
+    "± left": "signal-left-interval",
+    "accuracy": "accuracy-change",
+    "± accuracy": "accuracy-change-interval",
     "gradients": "cost",
     "bytes": "bytes",
     "simulated time": "simulated-time",
     "CPU time": "cpu-time",
+}
+PREPARATION = {
+    "gradients": "preparation",
+    "bytes": "preparation-bytes",
+    "simulated time": "preparation-time",
 }
 
 
@@ -40,14 +51,6 @@ METRICS = {
 def means():
     """Means over topologies and seeds, by request and method."""
     return pd.read_csv(TABLE).groupby(["request", "method"]).mean(numeric_only=True)
-
-
-def figures_beside(marker, units):
-    """Figures with a unit in the prose of the README's section that has the marker."""
-    (section,) = [s for s in README.read_text().split("\n## ") if marker in s]
-    prose = re.sub(r"(?m)^```(?s:.*?)^```|^\|.*", "", section)
-    pattern = rf"(below )?(\d[\d,]*(?:\.\d+)?) ({units})"
-    return re.findall(pattern, " ".join(prose.split()))
 
 
 def method_of(row):
@@ -58,13 +61,16 @@ def method_of(row):
 def rounds_to(value, figure):
     """Whether the value is within half a unit of the figure's last digit."""
     half = 0.5 * 10 ** -len(figure.partition(".")[2])
-    return abs(value - float(figure.replace(",", ""))) <= half + 1e-9
+    return (
+        abs(value - float(figure.replace(",", "").replace("\N{MINUS SIGN}", "-")))
+        <= half + 1e-9
+    )
 
 
 def states(page, *figures):
     """Whether one paragraph has all these numbers, in any words and order."""
     paragraphs = page.read_text().split("\n\n")
-    numbers = (set(re.findall(r"\d+(?:\.\d+)?", text)) for text in paragraphs)
+    numbers = (set(re.findall(r"\d+(?:[.,]\d+)?", text)) for text in paragraphs)
     return any(set(map(str, figures)) <= each for each in numbers)
 
 
@@ -122,15 +128,7 @@ def test_the_figures_on_cifar10_are_those_of_the_committed_table():
 
 @pytest.fixture(scope="module")
 def mnist():
-    """The committed means; gaps tie within a point, which exceeds the noise floor."""
-    table = pd.read_csv(EXPECTED / "unlearning_benchmark_mnist.csv")
-    rivals = table[~table.method.isin([*REFERENCES.values(), "retrain"])].query(
-        "runs == 5"
-    )
-    best = rivals.groupby(["model", "topology", "request", "budget"]).gap.transform(
-        "min"
-    )
-    return table.assign(**{"best-gap": table.gap - best <= 0.01})
+    return pd.read_csv(EXPECTED / "unlearning_benchmark_mnist.csv")
 
 
 def mnist_rows(mnist, label, words):
@@ -145,68 +143,69 @@ def mnist_rows(mnist, label, words):
     return rows
 
 
-@pytest.mark.parametrize(
-    ("page", "column"),
-    [
-        (README, "gap, MLP"),
-        (RESULTS, "softmax, tuned"),
-        (RESULTS, "MLP, tuned"),
-        (RESULTS, "softmax, defaults"),
-        (RESULTS, "MLP, defaults"),
-    ],
-    ids=lambda value: getattr(value, "name", value),
-)
-def test_the_figures_and_ties_on_mnist_are_those_of_the_committed_table(
-    mnist, page, column
-):
-    rows = table_rows(page, column)
+@pytest.mark.parametrize("budget", ["defaults", "tuned"])
+def test_the_verdicts_on_mnist_are_those_of_the_committed_table(mnist, budget):
+    rows = table_rows(RESULTS, budget)
+    published = {row[budget].strip("`") for row in rows}
+    assert published >= set(mnist.method) - {"retrain", *REFERENCES.values()}
+    for row in rows:
+        label = row.pop(budget)
+        for title, cell in row.items():
+            measured = mnist_rows(mnist, label, [budget, *title.split(", ")])
+            verdict = "".join(measured["matches-retraining"])
+            assert cell == verdict.replace("yes", "**yes**"), (label, title)
+
+
+@pytest.mark.parametrize("budget", ["defaults", "tuned"])
+@pytest.mark.parametrize("model", ["softmax", "MLP"])
+def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model, budget):
+    setting = f"{model}, {budget}"
+    rows = table_rows(RESULTS, setting)
     assert len(rows) > 10
     for row in rows:
-        row.pop("guarantee", None)
-        (setting, label), *cells = row.items()
-        for title, cell in cells:
-            # Later words override earlier ones.
-            words = f"gap, graph, backdoor, tuned, {setting}, {title}".split(", ")
-            *_, metric = [METRICS[word] for word in words if word in METRICS]
-            measured = mnist_rows(mnist, label, words).dropna(subset=metric)
-            assert len(measured) == bool(cell), (label, title)
+        label = row.pop(setting)
+        metrics = METRICS
+        if label == "its preparation":
+            label = "one-shot-newton"
+            metrics = PREPARATION
+        measured = mnist_rows(mnist, label, [model, budget, "graph", "backdoor"])
+        for title, cell in row.items():
             if cell:
-                value = 100 * measured[metric].item()
-                assert rounds_to(value, cell.strip("*")), (label, title)
-                is_best = metric == "gap" and measured["best-gap"].item()
-                assert cell.startswith("**") == is_best, (label, title)
+                value = 100 * measured[metrics[title]].item()
+                assert rounds_to(value, cell), (label, title)
 
 
-def test_the_headline_guarantees_are_those_that_were_issued(mnist):
-    for row in table_rows(README, "gap, MLP"):
-        rows = mnist_rows(mnist, row["protocol"], ["graph", "backdoor", "tuned"])
-        issued = rows["claim"].fillna("none").str.removeprefix("certified_")
-        statuses = "exact|certified|conditional|heuristic|none"
-        assert re.findall(statuses, row["guarantee"]) == list(issued.unique()), row
+def test_the_headline_is_the_committed_result_of_the_defaults(mnist):
+    rows = table_rows(README, "guarantee")
+    assert {row["model"] for row in rows} == {"softmax", "MLP"}
+    for row in rows:
+        setting = [row.pop("model"), "defaults", "graph", "backdoor"]
+        measured = mnist_rows(mnist, row.pop("protocol"), setting).squeeze()
+        assert row.pop("guarantee") == measured["claim"]
+        assert row.pop("matches") == measured["matches-retraining"]
+        for title, cell in row.items():
+            assert rounds_to(100 * measured[METRICS[title]], cell), (setting, title)
 
 
-def test_the_exact_headline_result_is_that_of_the_committed_table():
+def test_the_result_on_untrained_filters_is_that_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "random_conv.csv")
     tested = table[(table["model"] == "random-conv") & (table["on"] == "test")]
-    columns = {
-        "MB sent": "megabytes",
-        "peers that compute": "computing_peers",
-        "MB of one-time precomputation": "preparation_megabytes",
-    }
-    for row in table_rows(README, "MB sent"):
-        measured = tested.set_index("protocol").loc[row["protocol"].strip("`")]
-        assert measured["status"] == "exact"
-        for title, column in columns.items():
-            assert rounds_to(measured[column], row[title]), (row, title)
-    ((_, accuracy, _),) = figures_beside("| MB sent |", "%")
-    assert rounds_to(tested[tested["protocol"].isna()]["accuracy"].mean(), accuracy)
+    protocols = tested.set_index("protocol").loc[["one-shot-newton", "fast-retrain"]]
+    assert set(protocols.status) == {"exact"}
+    assert states(
+        RESULTS,
+        f"{tested[tested.protocol.isna()].accuracy.mean():.1f}",
+        f"{protocols.megabytes['one-shot-newton']:.1f}",
+        f"{protocols.preparation_megabytes['one-shot-newton']:,.0f}",
+        f"{protocols.megabytes['fast-retrain']:.0f}",
+    )
 
 
 def test_the_costs_of_unlearning_on_mnist_are_those_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "mnist_forgetting.csv")
     share = 100 * table.share_of_retraining
     assert states(
-        RESULTS,
+        FURTHER,
         f"{table.farthest_from_exact_points.max():.2f}",
         *span(share, 0),
         *span(table.newton_passes, 1),
@@ -261,9 +260,9 @@ def test_the_small_benchmarks_ties_and_times_are_those_of_the_committed_table():
     tuned = table.budget != "defaults"
     leading = table["best-gap"] & (table.claim == "none") & ~ours
     ties = leading[tuned].groupby([table.model, table.request, table.budget]).any()
-    assert states(RESULTS, ties.sum(), len(ties))
+    assert states(FURTHER, ties.sum(), len(ties))
     times = table[ours & ~tuned].groupby(["model", "method"])["simulated-time"].mean()
-    assert states(RESULTS, *span(times, 1))
+    assert states(FURTHER, *span(times, 1))
 
 
 def test_the_manual_has_the_small_benchmarks_table_of_memorized_samples():
@@ -277,8 +276,8 @@ def test_the_audits_on_ordinary_data_are_those_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "audit_grid.csv")
     controls = table[["no_correction_mu", "no_noise_mu"]]
     noise = table.noise_over_claimed
-    assert states(RESULTS, *span(table.mu, 2), f"{controls.min(axis=None):.2f}")
-    assert states(RESULTS, *span(noise, 3))
+    assert states(FURTHER, *span(table.mu, 2), f"{controls.min(axis=None):.2f}")
+    assert states(FURTHER, *span(noise, 3))
 
 
 def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():
@@ -287,16 +286,17 @@ def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():
 
 
 @pytest.mark.slow
-def test_the_example_prints_the_figures_beside_it(capsys, tmp_path, monkeypatch):
+def test_the_example_prints_the_output_below_it(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (code,) = blocks(README, "python").values()
+    code, *_ = blocks(README, "python").values()
     exec(code, {})
-    # The first number of each row is the attack success rate.
-    rates = re.findall(r"(?m)^  \S+(?: \S+)*  +(\d+\.\d) ", capsys.readouterr().out)
-    figures = figures_beside("```python", "%")
-    assert figures
-    for below, figure, _ in figures:
-        assert any(
-            rate < float(figure) if below else rounds_to(rate, figure)
-            for rate in map(float, rates)
-        ), figure
+    _, scores, costs, _ = capsys.readouterr().out.split("\n\n")
+    (shown,) = blocks(README, "text").values()
+    # Another processor may round differently, and take another step of the solver.
+    expected = pytest.approx(words_and_numbers(shown.strip(".\n")), rel=0.1, abs=0.1)
+    assert words_and_numbers(f"{scores} {costs}") == expected
+
+
+def words_and_numbers(text):
+    words = text.replace(",", "").split()
+    return [float(word) if word[0].isdigit() else word for word in words]
