@@ -125,7 +125,8 @@ class PeerData:
             ``test_owner``, or None. They stay in the test set until the run is erased.
         layout: How the inputs of a sample are joined if it has several, else None.
         reduced_from: The former layout of data that were reduced to one input.
-        node_names: The name of each node of the graph, as text; None without names.
+        node_names (numpy.ndarray | None): The name of each node of the graph, as text;
+            None without names.
         node_owner: If the inputs are node indices, as from ``graph.peers_of``, the peer
             that holds each node of the graph; otherwise None.
 
