@@ -293,7 +293,10 @@ def test_the_example_prints_the_output_below_it(capsys, tmp_path, monkeypatch):
     _, scores, costs, _ = capsys.readouterr().out.split("\n\n")
     (shown,) = blocks(README, "text").values()
     # Another processor may round differently, and take another step of the solver.
-    expected = pytest.approx(words_and_numbers(shown.strip(".\n")), rel=0.1, abs=0.1)
+    expected = [
+        item if isinstance(item, str) else pytest.approx(item, rel=0.1, abs=0.1)
+        for item in words_and_numbers(shown.strip(".\n"))
+    ]
     assert words_and_numbers(f"{scores} {costs}") == expected
 
 
