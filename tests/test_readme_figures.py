@@ -61,10 +61,8 @@ def method_of(row):
 def rounds_to(value, figure):
     """Whether the value is within half a unit of the figure's last digit."""
     half = 0.5 * 10 ** -len(figure.partition(".")[2])
-    return (
-        abs(value - float(figure.replace(",", "").replace("\N{MINUS SIGN}", "-")))
-        <= half + 1e-9
-    )
+    number = float(figure.replace(",", "").replace("\N{MINUS SIGN}", "-"))
+    return abs(value - number) <= half + 1e-9
 
 
 def states(page, *figures):
@@ -170,6 +168,8 @@ def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model, bud
             metrics = PREPARATION
         measured = mnist_rows(mnist, label, [model, budget, "graph", "backdoor"])
         for title, cell in row.items():
+            has_value = title in metrics and measured[metrics[title]].notna().item()
+            assert has_value == bool(cell), (label, title)
             if cell:
                 value = 100 * measured[metrics[title]].item()
                 assert rounds_to(value, cell), (label, title)
@@ -292,14 +292,16 @@ def test_the_example_prints_the_output_below_it(capsys, tmp_path, monkeypatch):
     exec(code, {})
     _, scores, costs, _ = capsys.readouterr().out.split("\n\n")
     (shown,) = blocks(README, "text").values()
+    shown_scores, shown_costs = shown.strip(".\n").split("\n\n")
     # Another processor may round differently, and take another step of the solver.
-    expected = [
-        item if isinstance(item, str) else pytest.approx(item, rel=0.1, abs=0.1)
-        for item in words_and_numbers(shown.strip(".\n"))
-    ]
-    assert words_and_numbers(f"{scores} {costs}") == expected
+    assert_same_table(scores, shown_scores, rel=0.005, abs=0.05)
+    assert_same_table(costs, shown_costs, rel=0.1)
 
 
-def words_and_numbers(text):
-    words = text.replace(",", "").split()
-    return [float(word) if word[0].isdigit() else word for word in words]
+def assert_same_table(printed, shown, **tolerance):
+    tables = [text.replace(",", "").split() for text in (printed, shown)]
+    for actual, expected in zip(*tables, strict=True):
+        if expected[0].isdigit():
+            assert float(actual) == pytest.approx(float(expected), **tolerance)
+        else:
+            assert actual == expected
