@@ -19,7 +19,7 @@ bs4 = pytest.importorskip("bs4")
 SAYS = {
     "own_graph": r"Medici.*15 peers.*30 peers",
     "own_data": r"\[100 300 200 600\].*east",
-    "graph_unlearning": r"forgotten +exact.*57 edges before, 45 after",
+    "graph_unlearning": r"forgotten +exact.*45 rounds.*forgotten +2 samples",
     "hospitals": r"certified, conditional.*certified: ε = 1.*id 'P-0320'; row 320 "
     r".*r0, 1 sample: certified.*1 forgotten",
     "methods_in_a_network": r"dual-optim.mean_delta +\d\.\d .*deviations from the",
