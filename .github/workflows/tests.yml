@@ -53,14 +53,20 @@ jobs:
       - run: bash .ci/lowest
 
   scheduled:
-    name: ${{ matrix.mark }} tests
+    name: ${{ matrix.name }} tests
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
-        mark: [slow, chaos]
+        include: # in one job, the slow tests could exceed the time limit
+          - name: slow
+            arguments: -m slow -k 'not test_all_sequences'
+          - name: sequence
+            arguments: -m slow -k test_all_sequences -n 2 --dist worksteal
+          - name: chaos
+            arguments: -m chaos
     steps:
       - uses: actions/checkout@v6
         with:
@@ -69,7 +75,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: python -m pip install -c constraints.txt -e '.[dev]'
-      - run: python -m pytest -m ${{ matrix.mark }}
+      - run: python -m pytest ${{ matrix.arguments }}
 
   newest:
     name: newest dependencies
