@@ -254,11 +254,15 @@ def change_privacy(step, place):
     return own_copy(step.run, place).replaced(config=config).train(1)
 
 
+def join(step, place):
+    return own_copy(step.run, place).join(newcomer(step.run, step.changed), [0])
+
+
 RESTORE = "restore the first models"
 STALE_COMMIT = "erase, and commit the old trial"
 STEPS = {
     "train": lambda step, place: own_copy(step.run, place).train(2),
-    "join": lambda step, place: own_copy(step.run, place).join(newcomer(step.run), [0]),
+    "join": join,
     "change the rate": change_rate,
     "change the privacy": change_privacy,
     RESTORE: lambda step, place: step.run.replaced(

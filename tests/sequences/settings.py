@@ -84,7 +84,8 @@ def samples(peers, changed=()):
     """Return each peer's samples, then the test set's; ``changed`` ones are negated."""
     draws = np.random.default_rng(0)
     inputs = draws.uniform(-0.5, 0.5, size=((peers + 1) * ROWS, WIDTH))
-    inputs[[row for row in changed if row < len(inputs)]] *= -1
+    # Later positions belong to peers that join. The test set is public, and stays.
+    inputs[[row for row in changed if row < peers * ROWS]] *= -1
     return [(x, np.arange(ROWS) % CLASSES) for x in np.split(inputs, peers + 1)]
 
 
@@ -105,9 +106,12 @@ def dataset_like(run, parts):
     return dataset(parts, images=run.data.extractor is not None)
 
 
-def newcomer(run):
+def newcomer(run, changed):
     """Return the samples of a peer that joins, prepared like those of the run."""
-    joining = samples(5)[5]
+    inputs, labels = samples(5)[5]
+    positions = run.data.n * ROWS + np.arange(ROWS)
+    inputs[np.isin(positions, changed)] *= -1
+    joining = inputs, labels
     if run.data.preprocessing is not None:
         return joining_rows(run, *joining)
     if run.data.extractor is None:

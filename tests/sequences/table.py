@@ -8,6 +8,8 @@ import pandas as pd
 from dfl_unlearn import ForgetRequest, PeerData
 
 COLUMNS, HELD_OUT = ["a", "b", "c"], 24
+FIRST_HELD_OUT = 1000
+"""A world numbers the held-out rows from here, beyond those of peers that join."""
 
 
 def read(table):
@@ -28,7 +30,7 @@ def table_data(peers, changed):
     inputs, labels = map(np.concatenate, zip(*peers, strict=True))
     size, tests = len(labels), np.arange(HELD_OUT)
     held_out = np.random.default_rng(2).uniform(-3, 3, size=(HELD_OUT, len(COLUMNS)))
-    held_out[[row - size for row in changed if row >= size]] *= -1
+    held_out[np.isin(FIRST_HELD_OUT + tests, changed)] *= -1
     table = pd.DataFrame(10 * np.r_[inputs, held_out] + 50, columns=COLUMNS)
     table["label"] = np.r_[labels, tests % 3]
     table["site"] = np.r_[np.arange(size) * len(peers) // size, tests % len(peers)]
@@ -60,4 +62,4 @@ def covered_test_rows(outcome):
         covered &= tests % 3 == request.class_id
     elif request.kind != "peer" and not request.is_whole_peers:
         covered = np.isin(tests, request.test_items)
-    return data.source_records.test_origin[covered].tolist()
+    return (FIRST_HELD_OUT + tests[covered]).tolist()

@@ -47,6 +47,7 @@ class Step:
 
     Attributes:
         first: The run before all events.
+        changed: The samples in which its world differs from the base world.
         error: The exception, if the event raised one; ``run`` is then None.
         training_noise: Keys of the noise of private rounds.
         sent_unnoised: Messages that any transport carried before the first release.
@@ -54,6 +55,7 @@ class Step:
     """
 
     first: object
+    changed: tuple = ()
     run: object = None
     outcome: object = None
     error: Exception | None = None
@@ -144,7 +146,7 @@ class Player:
 
     def _play(self, sequence, world):
         if not sequence:
-            step = Step(first=None)
+            step = Step(first=None, changed=world.changed)
             with observed(step, None, ""):
                 step.first = step.run = trained(self.setting, world.changed)
             return step
@@ -152,7 +154,7 @@ class Player:
         if before.run is None:
             return before
         base = None if world == BASE else self.after(sequence)
-        step = Step(first=before.first)
+        step = Step(first=before.first, changed=world.changed)
         try:
             with observed(step, base, world.request_id):
                 if isinstance(event, Request):

@@ -13,7 +13,8 @@ from sequences.custom_protocols import CUSTOM, register
 from sequences.enumeration import sequences
 from sequences.events import STEPS, requests
 from sequences.settings import REQUESTS, SETTINGS
-from sequences.worlds import Player
+from sequences.table import FIRST_HELD_OUT, covered_test_rows
+from sequences.worlds import Player, World
 
 from dfl_unlearn.engine import trained_run
 from dfl_unlearn.models.curvature import subsampled_newton
@@ -66,6 +67,28 @@ def test_a_seeded_part_of_the_sequences(setting, tmp_path):
         checker.check(sequence)
     assert checker.faults == []
     assert checker.counts["claims"] > 20
+
+
+@pytest.mark.parametrize("setting", ["table", "random filters", "mini-batches"])
+def test_a_class_is_forgotten_at_a_peer_that_joined(setting, tmp_path):
+    player = Player(setting, tmp_path)
+    inputs = player.after(("join",)).run.data.store.inputs
+    others = player.after(("join",), World(changed=(3, 27))).run.data.store.inputs
+    assert (inputs != others).any(dim=1).nonzero().flatten().tolist() == [3, 27]
+    checker = Checker(player)
+    for family in ("retrain", "short-retrain", "fast-retrain"):
+        assert checker.check(("join", replace(plain(family), kind="class")))
+    assert checker.faults == []
+    assert checker.counts["claims"] == 3
+
+
+def test_a_world_changes_the_held_out_rows_that_a_request_covers(tmp_path):
+    player = Player("table", tmp_path)
+    outcome = player.after((replace(plain("retrain"), kind="class"),)).outcome
+    covered = covered_test_rows(outcome)
+    assert sorted(covered) == [FIRST_HELD_OUT + row for row in range(0, 24, 3)]
+    twin = player.after((), World(changed=tuple(covered)))
+    assert not twin.models.equal(player.after(()).models)
 
 
 def took_laps(outcome):
