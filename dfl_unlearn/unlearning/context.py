@@ -459,8 +459,11 @@ class ProtocolContext:
             return split_work_over_peers(work, self._retain)
 
         first, second = by_peer(gradients), by_peer(hvps)
-        self.transport.work(first + 2 * second)
-        self.count(sample_gradients=round(first.sum()), hvps=round(second.sum()))
+        work = first + 2 * second
+        self.transport.work(work)
+        rounded = Cost(sample_gradients=round(first.sum()), hvps=round(second.sum()))
+        self._cost += rounded
+        self.transport.log.rounding_excess += rounded.gradient_evaluations - work.sum()
 
     def count(self, **amounts: Any) -> None:
         """Add to fields of the ``Cost`` that no other method counts, e.g. ``hops``."""

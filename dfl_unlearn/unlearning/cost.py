@@ -38,7 +38,7 @@ class Cost:
         steps_retain: Optimizer steps of a local method on the retain set.
         optimizer_floats: Peak size of its optimizer state, in numbers.
         trainable_parameters: Peak number of parameters that it could change.
-        computing_peers: Peers that compute on their data; a peer that only relays,
+        computing_peers: Peers that compute on data or solve; a peer that only relays,
             averages or receives a model does not count. None where it is unknown.
 
     Example:
@@ -99,7 +99,8 @@ def add_communication_cost(
     # be assumed after training rounds; the number of peers is then unknown.
     n, samples, rounding = run.topology.n, cost.gradient_evaluations, cost.rounds / 2
     each = log.sample_gradients_per_peer(n)
-    rest = unattributed_sample_gradients(log, n, samples, rounding)
+    unrounded = samples - log.rounding_excess
+    rest = unattributed_sample_gradients(log, n, unrounded, rounding)
     unknown = rest > 0 and cost.rounds > 0 and not each.any()
     each[requester] += rest
     return replace(

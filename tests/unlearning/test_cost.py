@@ -1,11 +1,19 @@
 """Costs count the peers that compute, from the work in the message log."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import pytest
 from networks import blobs
 
-from dfl_unlearn import AtPeer, ForgetRequest, NewtonFisher, simulate, unlearn
+from dfl_unlearn import (
+    AtPeer,
+    FineTune,
+    ForgetRequest,
+    NewtonFisher,
+    ProtocolContext,
+    simulate,
+    unlearn,
+)
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.messages.log import MessageLog
 from dfl_unlearn.unlearning.cost import Cost, add_communication_cost
@@ -45,6 +53,23 @@ def run():
 )
 def test_peers_that_only_relay_or_receive_do_not_count(run, protocol, request_, peers):
     assert unlearn(run, request_, protocol).cost.computing_peers == peers
+
+
+@pytest.mark.parametrize(("gradients", "hvps"), [(10.6, 0), (0, 3.7), (10.4, 3.2)])
+@pytest.mark.parametrize(("at_requester", "expected"), [(0, 3), (1, 4)])
+def test_rounded_counts_neither_add_nor_hide_a_computing_peer(
+    run, gradients, hvps, at_requester, expected
+):
+    @dataclass(frozen=True, kw_only=True)
+    class FractionalWork(FineTune):
+        def unlearn(self, run, request, rng):
+            peers = ProtocolContext(self, run, request, rng)
+            for _ in range(9):
+                peers.compute(gradients, hvps=hvps)
+            peers.count(sample_gradients=at_requester)
+            return peers.outcome()
+
+    assert unlearn(run, PEER, FractionalWork()).cost.computing_peers == expected
 
 
 def test_event_driven_training_counts_the_peers_that_take_a_turn():

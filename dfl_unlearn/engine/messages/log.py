@@ -111,8 +111,9 @@ class MessageLog:
     """All messages of one unlearning attempt, in order.
 
     ``guarded`` tells whether a ``Guard`` blocked messages until a noised release.
-    ``paced`` holds event-driven rounds for the simulated clock and is not stored on
-    disk.
+    ``paced`` holds event-driven rounds for the simulated clock. ``rounding_excess`` is
+    the amount by which the cost's integer counts exceed the logged work, in per-sample
+    gradients. These two are not stored on disk.
     """
 
     def __init__(self, *, guarded: bool = False) -> None:
@@ -120,6 +121,7 @@ class MessageLog:
         self.guarded = guarded
         self.transfers: list[Transfer] = []
         self.paced: list[EventDrivenRounds] = []
+        self.rounding_excess = 0.0
         self._works: list[tuple[int, NDArray[np.int64], NDArray[np.float64]]] = []
 
     def append(
