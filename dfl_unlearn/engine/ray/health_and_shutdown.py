@@ -4,6 +4,7 @@ import contextlib
 import gc
 import logging
 import socket
+import subprocess
 import threading
 import time
 import warnings
@@ -178,6 +179,22 @@ def end_leftover_processes(home: Path) -> None:
         with contextlib.suppress(psutil.Error):
             process.kill()
     psutil.wait_procs(left, timeout=3)
+
+
+def reap_failed_start(home: Path) -> None:
+    """End the processes of a failed start, and wait for them through Ray's handles.
+
+    Ray drops these. A process that has crashed would stay a zombie, and a handle would
+    warn whenever it is collected.
+    """
+    with ignore_leak_warnings():
+        handles = [x for x in gc.get_objects() if issubclass(type(x), subprocess.Popen)]
+        end_leftover_processes(home)
+        for handle in handles:
+            if str(home) in str(getattr(handle, "args", "")):
+                handle.kill()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    handle.wait(_PATIENCE)
 
 
 def _find_raylet_and_head(node: str, port: int, *, ours: bool) -> list[psutil.Process]:

@@ -7,12 +7,14 @@ are checked, and any socket outside loopback ends the session with an error.
 """
 
 import atexit
+import gc
 import logging
 import os
 import shutil
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -40,6 +42,7 @@ from dfl_unlearn.engine.ray.health_and_shutdown import (
     RaySession,
     end_leftover_processes,
     ignore_leak_warnings,
+    reap_failed_start,
 )
 from dfl_unlearn.engine.ray.user_modules import user_runtime_env
 from dfl_unlearn.errors import (
@@ -241,8 +244,13 @@ def _launch(ray: Any, cpus: int, home: Path) -> None:
                     object_store_memory=max(100 * 2**20, min(room // 4, 2 * 2**30)),
                     _temp_dir=str(home / _INSIDE),
                 )
-        except Exception as error:  # Ray raises many types, even Exception
-            end_leftover_processes(home)
+        except BaseException as error:  # Ray raises many types, even Exception
+            reap_failed_start(home)
+            with ignore_leak_warnings():  # its frames hold Ray's open log files
+                traceback.clear_frames(error.__traceback__)
+                gc.collect()
+            if not isinstance(error, Exception):
+                raise
             if again and "timed out" in str(error).lower() and not _initialized(ray):
                 _log.warning("Ray took too long to start; trying once more")
                 continue

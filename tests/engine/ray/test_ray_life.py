@@ -8,10 +8,11 @@ from unittest.mock import Mock
 import psutil
 import pytest
 from namespace_cluster import wait_until
+from ray_jobs import daemon
 
 from dfl_unlearn._core.graceful_shutdown import StoppedError, raise_on_signals
 from dfl_unlearn.engine.ray import runtime
-from dfl_unlearn.engine.ray.health_and_shutdown import _is_running, ignore_leak_warnings
+from dfl_unlearn.engine.ray.health_and_shutdown import _is_running
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import ResourceError
 
@@ -95,11 +96,25 @@ def test_an_aborted_start_leaves_no_process(after_raylet_start):
 
     others = psutil.Process().children(recursive=True)
     after_raylet_start(abort)
-    with ignore_leak_warnings():  # Ray drops the handles of the killed processes
-        with pytest.raises(KeyboardInterrupt), ray_session(1):
-            pass
-        gc.collect()
+    with pytest.raises(KeyboardInterrupt), ray_session(1):
+        pass
+    gc.collect()  # a handle that nobody waited for would warn
     assert [p for p in started if _is_running(p)] == []
+
+
+@pytest.mark.ray
+def test_a_start_that_fails_leaves_no_zombie_and_no_warning(after_raylet_start):
+    def crash():
+        head = daemon("gcs_server")
+        head.kill()
+        wait_until(lambda: head.status() == psutil.STATUS_ZOMBIE)
+        raise RuntimeError("the head has crashed")
+
+    after_raylet_start(crash)
+    with pytest.raises(ResourceError, match="has crashed"), ray_session(1):
+        pass
+    assert "gcs_server" not in [p.name() for p in psutil.Process().children()]
+    gc.collect()
 
 
 @pytest.mark.ray
