@@ -1,6 +1,12 @@
-"""Whether an object was built with any argument, even one that equals its default."""
+"""Whether an object was built with any argument, even one that equals its default.
 
+A method without arguments stands for its name, and gets other settings in a network.
+It therefore prints as ``Scrub()``, and equals no object with stated options.
+"""
+
+import copy
 from contextlib import suppress
+from dataclasses import fields, is_dataclass
 from functools import wraps
 from typing import Any
 
@@ -9,19 +15,33 @@ _ORIGINAL = "_unrecorded"
 
 
 def record_stated_options(kind: Any) -> None:
-    """Make the constructor of a class note whether it was given an argument."""
-    original = vars(kind).get("__init__")
-    if original is None or hasattr(original, _ORIGINAL):
-        return
+    """Make a class note whether it was given an argument, for ``==`` and ``repr``."""
+    written = written_members(kind)
 
-    @wraps(original)
     def initialize(self: object, /, *values: object, **options: object) -> None:
-        original(self, *values, **options)
+        written["__init__"](self, *values, **options)
         with suppress(AttributeError):  # a class with slots has no room for it
             object.__setattr__(self, _STATED, bool(values or options))
 
-    setattr(initialize, _ORIGINAL, original)
-    kind.__init__ = initialize
+    def equals(self: object, other: object) -> Any:
+        if type(other) is type(self) and is_bare(self) != is_bare(other):
+            return False
+        return written["__eq__"](as_stated(self), as_stated(other))
+
+    def describe(self: object) -> Any:
+        if is_bare(self):
+            return f"{type(self).__qualname__}()"
+        return written["__repr__"](self)
+
+    wrappers: dict[str, Any] = {
+        "__init__": initialize,
+        "__eq__": equals,
+        "__repr__": describe,
+    }
+    for name in wrappers.keys() & written.keys():
+        wrapper = wraps(written[name])(wrappers[name])
+        setattr(wrapper, _ORIGINAL, written[name])
+        setattr(kind, name, wrapper)
 
 
 def has_stated_options(value: object) -> bool:
@@ -29,9 +49,27 @@ def has_stated_options(value: object) -> bool:
     return getattr(value, _STATED, False)
 
 
+def is_bare(value: object) -> bool:
+    """Return whether the constructor is known to have been given no argument."""
+    return getattr(value, _STATED, None) is False
+
+
+def as_stated(value: Any) -> Any:
+    """Return a copy that compares by its options alone, as a nested method acts."""
+    if not hasattr(value, _STATED):
+        return value
+    stated = copy.copy(value)
+    object.__setattr__(stated, _STATED, True)
+    for each in fields(value) if is_dataclass(value) else ():
+        object.__setattr__(
+            stated, each.name, as_stated(getattr(value, each.name, None))
+        )
+    return stated
+
+
 def written_members(kind: type) -> dict[str, Any]:
     """Return the members of a class as its author wrote them."""
     members = dict(vars(kind))
-    if original := getattr(members.get("__init__"), _ORIGINAL, None):
-        members["__init__"] = original
+    for name in members.keys() & {"__init__", "__eq__", "__repr__"}:
+        members[name] = getattr(members[name], _ORIGINAL, members[name])
     return members

@@ -88,6 +88,7 @@ def logs_to_stderr() -> Iterator[None]:
 
 def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
     """Print an outcome's comparison table, notes and certificate."""
+    from dfl_unlearn._core.key_value_format import format_settings_line
     from dfl_unlearn.reporting.results.protocol_comparison import TABLE_NOTES
     from dfl_unlearn.reporting.terminal import comparison_lines
 
@@ -99,6 +100,8 @@ def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
         print_paragraph(["No peer trained on these records: the models are unchanged."])
     else:
         print_paragraph(comparison_lines([outcome], [table]))
+    if outcome.chosen:
+        print_prose(f"  chosen: {format_settings_line(outcome.chosen)}")
     for note in outcome.notes:
         if not note.startswith(TABLE_NOTES):  # the table has shown it
             print_prose(f"  {note}")
@@ -156,6 +159,7 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
         "request": outcome.request.request_id,
         "forgotten": list(forgotten_lines(outcome).values()),
         "protocol": outcome.label,
+        "chosen": dict(outcome.chosen),
         "certificate": None
         if certificate is None
         else json.loads(certificate.to_json()),

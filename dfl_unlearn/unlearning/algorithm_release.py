@@ -1,8 +1,8 @@
 """The release whose algorithms the protocols use.
 
-A protocol's stored settings do not say how it chose its solver or route. An attempt
-therefore stores the number of its release (see ``RELEASE``), and is resumed and
+An attempt stores the number of its release (see ``RELEASE``), and is resumed and
 replayed within ``algorithms_of`` that release. So are the further cases of a sweep.
+A protocol reads it only to resolve its ``chosen_options``, never in its steps.
 """
 
 from collections.abc import Iterator
@@ -13,6 +13,7 @@ from dfl_unlearn._core.settings_serialization import RELEASE
 
 VERSION_0_3 = 4
 VERSION_0_4 = 5
+VERSION_0_5 = 6
 
 _ACTIVE: ContextVar[int] = ContextVar("release of the algorithms", default=RELEASE)
 

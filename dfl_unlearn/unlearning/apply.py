@@ -62,6 +62,7 @@ from dfl_unlearn.unlearning.checks import (
     check_request_kind,
     pre_release_message_guard,
 )
+from dfl_unlearn.unlearning.chosen_options import choose_options, with_options
 from dfl_unlearn.unlearning.contracts import (
     Outcome,
     UnlearningProtocol,
@@ -285,6 +286,7 @@ class _UnlearningAttempt:
             noise must stay what that version would have drawn.
         storage: The attempt's directory, once it is opened; None in memory.
         replays: Whether it repeats a finished attempt, and so adds no ledger entry.
+        chosen: The protocol's ``chosen_options`` that the attempt has stored.
         scaled: The run with the statistics of a table that the protocol is given.
     """
 
@@ -297,6 +299,7 @@ class _UnlearningAttempt:
     identity: Attempt | None = None
     storage: "OutcomeFolder | None" = None
     replays: bool = False
+    chosen: Mapping[str, Any] = field(default_factory=dict)
     scaled: TrainedRun = field(init=False)
 
     def __post_init__(self) -> None:
@@ -373,6 +376,7 @@ class _UnlearningAttempt:
             from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
 
             self.storage = OutcomeFolder.open(folder, self.request, self.protocol, run)
+            self.chosen = self.storage.chosen_options(self.protocol)
         ledger = run.ledger.fork() if self.storage is None else self.storage.ledger(run)
         try:
             with nullcontext() if self.storage is None else self.storage.as_begun():
@@ -417,14 +421,15 @@ class _UnlearningAttempt:
         run = visible_to(protocol, self.scaled.replaced(ledger=ledger, guard=guard))
         if support_of(protocol).reads is None and has_plain_settings(protocol):
             run = WatchedRun.of(run)
-        chosen = (
-            self.storage.with_chosen_options(protocol) if self.storage else protocol
-        )
+        # Stored choices stay. An earlier release stored only some, or none.
+        chosen = choose_options(with_options(protocol, self.chosen), run)
+        chosen = dict(sorted({**chosen, **self.chosen}.items()))
+        executed = with_options(protocol, chosen)
         began = read_work_clock()
         with limited_threads(run.config.threads), phase(label_of(protocol)):
-            outcome = chosen.unlearn(run, self.request, self.run.rng)
-        if chosen is not protocol:  # tables and sweeps know it by what was asked for
-            outcome = replace(outcome, protocol=protocol)
+            outcome = executed.unlearn(run, self.request, self.run.rng)
+        if chosen:  # tables and sweeps know it by what was asked for
+            outcome = replace(outcome, protocol=protocol, chosen=chosen)
         cost = replace(outcome.cost, wall_seconds=read_work_clock() - began)
         outcome = replace(outcome, reads=frozenset(WatchedRun.opened(run)[1]) or None)
         bad = ~outcome.state.params.isfinite().all(dim=1)
@@ -525,12 +530,13 @@ def carried_out_again(
     *,
     keyed: bool = True,
     statistics: Mapping[str, Any] | None = None,
+    chosen: Mapping[str, Any] | None = None,
 ) -> Outcome:
     """Replay a resolved request against the ledger of its earlier attempt.
 
     ``run`` is the run before that attempt, and ``ledger`` replays the attempt's entries
     (``PrivacyLedger.ahead``). For ``keyed``, see ``TrainedRun.keyed``. ``statistics``
-    are those of its outcome.
+    are those of its outcome, and ``chosen`` the options that it stored.
 
     Returns:
         The outcome, which is not stored.
@@ -539,7 +545,9 @@ def carried_out_again(
     if keyed:
         before = scaled.replaced(ledger=ledger)
         ledger.attempt = identify_attempt(before, request, protocol)
-    attempt = _UnlearningAttempt(run, request, protocol, replays=True)
+    attempt = _UnlearningAttempt(
+        run, request, protocol, replays=True, chosen=chosen or {}
+    )
     attempt.scaled = scaled
     return attempt.add_cost_and_peer_status(attempt.run_protocol(ledger))
 

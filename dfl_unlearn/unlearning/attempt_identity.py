@@ -26,7 +26,9 @@ from dfl_unlearn.topology.time_varying.explicit_sequence import to_listed_schedu
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 from dfl_unlearn.unlearning.declared_reads import visible_to
 from dfl_unlearn.unlearning.protocol_json import form_with_arrays
-from dfl_unlearn.unlearning.protocols.newton.correction_solvers import subsamples
+from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
+    subsamples_by_default,
+)
 from dfl_unlearn.unlearning.support import support_of
 
 
@@ -122,8 +124,7 @@ def _other_events(run: TrainedRun, protocol: UnlearningProtocol) -> list[Any]:
 def _changed_solver(run: TrainedRun, protocol: UnlearningProtocol) -> list[str]:
     """Name a solver that may give another value than version 0.3.0 released."""
     solves = unlearners.name_of(protocol) in ("newton-fisher", "one-shot-newton")
-    large = subsamples(run.model, len(run.data.store))
-    return ["subsampled"] if solves and large else []
+    return ["subsampled"] if solves and subsamples_by_default(run) else []
 
 
 def _describe_input_transforms(run: TrainedRun) -> list[Any]:

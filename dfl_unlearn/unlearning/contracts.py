@@ -132,6 +132,8 @@ class Outcome:
             if its ``ProtocolContext`` recorded all of it; otherwise None.
         statistics: A table's statistics in their stored form, added by ``unlearn`` if
             the request has changed them; see ``data``.
+        chosen: The values that ``unlearn`` resolved for options such as the solver and
+            the sampler. ``replace(protocol, **chosen)`` is the protocol that ran.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
@@ -166,6 +168,7 @@ class Outcome:
     recovery: RecoveryCurve | None = None
     reads: frozenset[Source] | None = None
     statistics: Mapping[str, Any] | None = None
+    chosen: Mapping[str, Any] = field(default_factory=dict)
 
     @cached_property
     def data(self) -> PeerData:
@@ -394,8 +397,9 @@ class UnlearningProtocol(Protocol):
     * ``check_model(model, num_classes)``, ``check_network(topology, request)`` and
       ``check_training(config)``: raise before training if the model, the topology or
       the trainer is unsupported; see ``unlearning.compatibility``.
-    * ``chosen_options(run)``: the values of fields that it chooses by the run. An
-      attempt stores them, and is resumed and replayed with them.
+    * ``chosen_options(run)``: the values of fields that it chooses by the run; a
+      field that has a value keeps it. The outcome shows them, and an attempt is resumed
+      and replayed with them.
     * ``predicted_shift(run, request)``: the sensitivity its release is calibrated to.
     * ``held(run, request)``: the parts of ``needs`` that other state substitutes for.
     * ``search_space(scale)``: what ``tune`` varies, given a ``SearchScale``. It may
@@ -512,8 +516,9 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
 
     Returns:
         ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
-        ``records`` and ``held out``, which name ids, ``privacy``, ``status``, a score
-        of forgetting, the test metric, ``preparation`` and ``notes``.
+        ``records`` and ``held out``, which name ids, ``chosen``, ``privacy``,
+        ``status``, a score of forgetting, the test metric, ``preparation`` and
+        ``notes``.
     """
     run, request = outcome.run, outcome.request
     settings = format_settings(outcome.protocol)
@@ -525,6 +530,7 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
         "protocol": "none is needed"
         if request.is_nothing and request.test_items
         else f"{outcome.label} {settings}".rstrip(),
+        **({"chosen": format_settings_line(outcome.chosen)} if outcome.chosen else {}),
         "certificate": format_certificate_status(outcome.certificate),
     }
     if (before := run.privacy) is not None:

@@ -8,7 +8,7 @@ better trainers, and reuse nothing of the trained model.
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 
@@ -30,20 +30,31 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
+from dfl_unlearn.unlearning.chosen_options import (
+    check_earlier_steps,
+    chosen_earlier_steps,
+    resolved,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
+    can_subsample,
+    chosen_subsampling,
     correct_mean_model,
-    subsamples,
 )
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
     gather_forget_set_at_requester,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
+from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import TOKEN_STEPS, Sampler
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu, walk_token
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
 from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
+from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import (
+    chosen_token_options,
+    plan_route,
+)
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import (
     StepPlan,
     suits_summed_steps,
@@ -52,6 +63,7 @@ from dfl_unlearn.unlearning.protocols.summed_steps.solver import train_by_summed
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
+_SOLVER_STEPS = ("subsample_from_10000",)
 _Fit = tuple[str, tuple[Assumption, ...]]
 """The solver in words, and its assumptions besides the training data."""
 
@@ -76,7 +88,12 @@ class FastRetrain(SupportAttributes):
         solver: For a model that is not strongly convex. ``summed`` takes a few dozen
             orthogonalized steps on gradients that all peers sum; they destroy
             pretrained weights. ``token`` is the walk of ``rr-du`` without noise. None
-            chooses by the run (see docs/comparing.md); an attempt stores the choice.
+            chooses by the run (see docs/comparing.md). A strongly convex model always
+            has the solver ``convex``.
+        sampler: For the token, as in ``RrDu``.
+        subsampled_newton: For the solver ``convex``, as in ``NewtonFisher``.
+        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
+            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import FastRetrain, ForgetRequest, PeerData
@@ -90,7 +107,10 @@ class FastRetrain(SupportAttributes):
 
     tolerance: float = NewtonFisher.residual_cap
     hops: int | None = None
-    solver: Literal["summed", "token"] | None = None
+    solver: Literal["summed", "token", "convex"] | None = None
+    sampler: Sampler | None = None
+    subsampled_newton: bool | None = None
+    earlier_steps: tuple[str, ...] = ()
 
     supports = ProtocolSupport(
         claim="exact",
@@ -117,18 +137,32 @@ class FastRetrain(SupportAttributes):
         if self.hops is not None:
             validate.integer(hops=self.hops, at_least=1, at_most=1_000_000, error=wrong)
         if self.solver is not None:
-            validate.one_of(("summed", "token"), solver=self.solver)
+            validate.one_of(("summed", "token", "convex"), solver=self.solver)
         if self.solver == "summed" and self.hops is not None:
             raise wrong(
                 f"hops: must be left out with solver='summed', got {self.hops}; only "
                 "solver='token' takes hops"
             )
+        check_earlier_steps(self.earlier_steps, (*TOKEN_STEPS, *_SOLVER_STEPS))
+        self._walk()
+        self._newton()
 
-    def chosen_options(self, run: TrainedRun) -> dict[str, str]:
-        """Return the value of ``solver`` for a run."""
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the solver for a run, and that solver's own options."""
+        if isinstance(run.model, RidgeHead):
+            return {"solver": "convex"}
+        if _is_strongly_convex(run):
+            return {
+                "solver": "convex",
+                **chosen_subsampling(self.subsampled_newton, run),
+                **chosen_earlier_steps(self.earlier_steps, _SOLVER_STEPS, run),
+            }
         is_open = not (self.solver or self.hops) and active_release() > VERSION_0_4
         summed = is_open and suits_summed_steps(run)
-        return {"solver": self.solver or ("summed" if summed else "token")}
+        solver = self.solver or ("summed" if summed else "token")
+        if solver != "token":
+            return {"solver": solver}
+        return {"solver": solver} | chosen_token_options(self._walk(), run, TOKEN_STEPS)
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject private training, whose guarantee a noiseless solver would void."""
@@ -140,11 +174,15 @@ class FastRetrain(SupportAttributes):
             )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Reject a topology that the token cannot walk, if the model needs one."""
+        """Reject a solver that does not suit the model or the topology."""
+        solver = resolved(self, run).solver
+        if solver == "convex" and not _is_strongly_convex(run):
+            raise UnsupportedRequestError(
+                "solver: must be 'summed' or 'token' for a model that is not strongly "
+                "convex, got 'convex'; leave it out"
+            )
         network = run.topology
-        if self._fitting(run) is _fit_random_walk and (
-            network.directed or len(network.members) < 2
-        ):
+        if solver == "token" and (network.directed or len(network.members) < 2):
             got = "a directed one" if network.directed else "one peer"
             raise UnsupportedRequestError(
                 "topology: must be undirected with at least 2 peers for fast-retrain "
@@ -158,22 +196,30 @@ class FastRetrain(SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state in which every peer holds the newly fitted model."""
         peers = ProtocolContext(self, run, request, rng)
-        fit = self._fitting(run)(self, peers)
+        protocol = resolved(self, run)
+        fit = protocol._fitting(run)(protocol, peers)
         return peers.outcome(certificate=_certificate(run, request, fit))
 
     def _fitting(self, run: TrainedRun) -> Callable[..., _Fit]:
         if isinstance(run.model, RidgeHead):
             return _fit_closed_form
-        if run.model.convex and run.model.l2 > 0:
+        if self.solver == "convex":
             return _fit_minimizer
-        summed = self.chosen_options(run)["solver"] == "summed"
-        return _fit_summed_steps if summed else _fit_random_walk
+        return _fit_summed_steps if self.solver == "summed" else _fit_random_walk
+
+    def _walk(self) -> RrDu:
+        earlier = tuple(x for x in self.earlier_steps if x in TOKEN_STEPS)
+        return RrDu(hops=self.hops, sampler=self.sampler, earlier_steps=earlier)
+
+    def _newton(self) -> NewtonFisher:
+        earlier = tuple(x for x in self.earlier_steps if x in _SOLVER_STEPS)
+        return NewtonFisher(
+            subsampled_newton=self.subsampled_newton, earlier_steps=earlier
+        )
 
 
-class _WalkFromScratch(RrDu):
-    """The token of ``fast-retrain``, which has had no other variant."""
-
-    ball_in_every_run = True
+def _is_strongly_convex(run: TrainedRun) -> bool:
+    return run.model.convex and run.model.l2 > 0
 
 
 def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
@@ -199,7 +245,8 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     objective = network_objective(run, peers.retain)
     zero = torch.zeros(run.model.size, dtype=torch.float64)
     target = protocol.tolerance * run.model.l2
-    path = correct_mean_model(NewtonFisher(), peers, objective, zero, target=target)
+    newton = protocol._newton()
+    path = correct_mean_model(newton, peers, objective, zero, target=target)
     if not path.residuals[-1] <= target:
         raise NumericalError(
             f"tolerance: must be at least the {path.residuals[-1] / run.model.l2:.3g} "
@@ -213,8 +260,10 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
         note="an upper bound: the gradient norm on the retain set divided by l2",
     )
     peers.adopt(path.theta)
+    if path.note:
+        peers.notes.append(path.note)
     conditions = run.conditions(request, start=False, steps=False)
-    large = subsamples(run.model, objective.rows)
+    large = newton.subsampled_newton and can_subsample(newton, objective)
     solver = "subsampled Newton steps (L-BFGS if they stall)" if large else "L-BFGS"
     return f"{solver} from zero", (distance, *conditions)
 
@@ -236,10 +285,10 @@ def _fit_summed_steps(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
 def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Walk the token of RR-DU from the initial parameters and broadcast its model."""
     run, request = peers.run, peers.request
-    walk = _WalkFromScratch(hops=protocol.hops)
+    walk = protocol._walk()
     initial = NearInitialVariant(walk, run).initial.expand(run.topology.n, -1)
     untrained = replace(run, state=replace(run.state, params=initial, slots={}))
-    route = walk.route(untrained, request)
+    route = plan_route(walk, untrained, request)
     claim = Claim.of(walk, untrained, request, route)
     noiseless = replace(claim, start=replace(claim.start, noise_std=0.0))
     peers.run = untrained

@@ -239,12 +239,18 @@ class UnlearningMethod(Protocol[Data]):
         ...
 
 
+def can_stand_for_its_name(kind: object) -> bool:
+    """Return whether a method without arguments gets its ``network_settings``."""
+    by_name_only = getattr(kind, "network_settings_by_name_only", False)
+    return bool(getattr(kind, "network_settings", None)) and not by_name_only
+
+
 class _MethodRegistry(Registry[UnlearningMethod[TensorBatch]]):
     """Registry of methods, whose stated options outrank their ``network_settings``."""
 
     def replace(self, name: str, entry: Callable[..., Any]) -> None:
         """Put ``entry`` under ``name``, in place of any earlier entry."""
-        if hasattr(entry, "network_settings"):
+        if can_stand_for_its_name(entry):
             record_stated_options(entry)
         super().replace(name, entry)
 

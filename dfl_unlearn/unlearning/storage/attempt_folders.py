@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import from_json, to_json, together
@@ -50,11 +50,15 @@ from dfl_unlearn.unlearning.algorithm_release import (
     algorithms_of,
 )
 from dfl_unlearn.unlearning.batch_gradients import earlier_arithmetic
+from dfl_unlearn.unlearning.chosen_options import (
+    choose_options,
+    options_from_json,
+    with_options,
+)
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocol_json import check_not_retired, form_of
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_to_json
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
-from dfl_unlearn.unlearning.support import optional_method
 
 ATTEMPT = "attempt.json"
 KERNELS = "kernels"
@@ -62,7 +66,7 @@ KERNELS = "kernels"
 ALGORITHMS = "algorithms"
 """Key in ``ATTEMPT`` of the release whose algorithms it uses."""
 CHOSEN = "chosen"
-"""Key in ``ATTEMPT`` of the protocol's ``chosen_options``."""
+"""Key in ``ATTEMPT`` and ``outcome.json`` of the protocol's ``chosen_options``."""
 TEST_DROPPED = "test_dropped"
 """Key in ``ATTEMPT`` of a table's test samples that were forgotten before it."""
 ATTEMPT_FORMAT = 2
@@ -110,8 +114,8 @@ class OutcomeFolder:
             arithmetic = {PLATFORMS: [this_platform(run.info)], KERNELS: True}
             version = {"format": ATTEMPT_FORMAT, ALGORITHMS: active_release()}
             attempt = wanted | arithmetic | version
-            if choose := optional_method(protocol, "chosen_options"):
-                attempt[CHOSEN] = choose(run)
+            if chosen := choose_options(protocol, run):
+                attempt[CHOSEN] = chosen
             if run.data.preprocessing is not None:
                 marks = forgotten_samples_entry(run.data)
                 attempt[TEST_DROPPED] = marks.get(TEST_DROPPED, [])
@@ -138,12 +142,13 @@ class OutcomeFolder:
         with algorithms_of(release), earlier_arithmetic(KERNELS not in attempt):
             yield
 
-    def with_chosen_options(self, protocol: UnlearningProtocol) -> UnlearningProtocol:
-        """Return the protocol with the options that it chose when the attempt began."""
+    def chosen_options(self, protocol: UnlearningProtocol) -> dict[str, Any]:
+        """Return the options that the protocol chose when the attempt began."""
         rel = f"{self.rel}/{ATTEMPT}"
         with reraise_as_corruption(self.folder.path(rel)):
-            chosen = self.folder.read_json(rel).get(CHOSEN)
-            return replace(cast(Any, protocol), **chosen) if chosen else protocol
+            chosen = options_from_json(self.folder.read_json(rel).get(CHOSEN, {}))
+            with_options(protocol, chosen)  # validates them
+        return chosen
 
     def ledger(self, run: TrainedRun) -> PrivacyLedger:
         """Return a fork of the run's ledger that is bound to the attempt.
@@ -212,6 +217,7 @@ class OutcomeFolder:
                 **_statistics_entry(outcome),
                 "order": len(list(folder.path("outcomes").glob("*/outcome.json"))),
                 "protocol": form_of(outcome.protocol),
+                **({CHOSEN: dict(outcome.chosen)} if outcome.chosen else {}),
                 "base": state_digest(outcome.run.state),
                 "state": state_digest(outcome.state),
                 "ledger": list(outcome.ledger.head),

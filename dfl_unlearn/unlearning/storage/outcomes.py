@@ -62,12 +62,14 @@ from dfl_unlearn.simulation.folder.stale_runs import (
     committed_count,
     stale_error,
 )
+from dfl_unlearn.unlearning.chosen_options import options_from_json
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, OutcomeStatus, request_event
 from dfl_unlearn.unlearning.protocol_json import protocol_of
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_from_json
 from dfl_unlearn.unlearning.storage.attempt_folders import (
     ATTEMPT,
+    CHOSEN,
     OUTCOME_FORMAT,
     RESCALED_FORMAT,
     OutcomeFolder,
@@ -412,6 +414,7 @@ def _read_outcome(
         run=run,
         request=request,
         protocol=protocol_of(known["protocol"]),
+        chosen=options_from_json(known.get(CHOSEN, {})),
         state=state,
         certificate=certificate,
         cost=_cost_from(known["cost"]),

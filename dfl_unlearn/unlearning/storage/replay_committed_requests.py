@@ -50,10 +50,17 @@ from dfl_unlearn.simulation.folder.run_io import (
     request_from_dict,
     stored_ledger_head,
 )
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5
 from dfl_unlearn.unlearning.apply import carried_out_again
+from dfl_unlearn.unlearning.chosen_options import choose_options, with_options
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.protocol_json import check_not_retired, protocol_of
-from dfl_unlearn.unlearning.storage.attempt_folders import TEST_DROPPED, OutcomeFolder
+from dfl_unlearn.unlearning.storage.attempt_folders import (
+    ALGORITHMS,
+    ATTEMPT,
+    TEST_DROPPED,
+    OutcomeFolder,
+)
 from dfl_unlearn.unlearning.storage.release_log import FolderOutbox
 
 
@@ -146,6 +153,48 @@ def compared_replay(
         )
     check_not_erased(place)
     entry = found[-1]
+    unverified, errors = [], []
+    for chosen in _possible_options(run, place, entry):
+        try:
+            outcome, verified = _replay_with(run, place, entry, chosen)
+        except ReplayDivergedError as error:
+            errors.append(error)
+            continue
+        if verified:
+            return outcome, True
+        unverified.append(outcome)
+    if not unverified:
+        raise errors[0]
+    return unverified[0], False
+
+
+def _possible_options(
+    run: TrainedRun, place: RunFolder, entry: CommittedRequest
+) -> list[dict[str, Any]]:
+    """Return the options that an attempt may have chosen, the likeliest first.
+
+    Version 0.5.0 did not store a token's sampler. It took ``per_peer`` if training used
+    the compiled kernel, unless the attempt's machine lacked a compiler.
+    """
+    attempt = place.read_json(f"{entry.at}/{ATTEMPT}")
+    protocol = protocol_of(attempt["protocol"])
+    stored = OutcomeFolder(place, entry.at).chosen_options(protocol)
+    if attempt.get(ALGORITHMS) != VERSION_0_5 or "sampler" in stored:
+        return [stored]
+    if choose_options(with_options(protocol, stored), run).get("sampler") != "per_peer":
+        return [stored]
+    kernel = read_manifest(place)["info"].get("arithmetic", {}).get("kernel")
+    samplers = ["per_hop", "per_peer"]
+    if kernel == "compiled" and not run.model.coupling:
+        samplers.reverse()
+    return [stored | {"sampler": sampler} for sampler in samplers]
+
+
+def _replay_with(
+    run: TrainedRun, place: RunFolder, entry: CommittedRequest, chosen: dict[str, Any]
+) -> tuple[Outcome, bool]:
+    """Return the result of ``compared_replay`` under one choice of options."""
+    request_id = entry.request_id
     manifest = read_manifest(place)
     info = manifest["info"]
     bitwise = replays_bitwise(stored_platforms(info), info)
@@ -179,10 +228,11 @@ def compared_replay(
         outcome = carried_out_again(
             run.replaced(refusals=refusals),
             request,
-            stored.with_chosen_options(protocol),
+            protocol,
             ledger,
             keyed=False,  # the ledger knows the attempt already
             statistics=known.get(STATISTICS, {}).get("after"),
+            chosen=chosen,
         )
     if ledger.head != charged.head:
         raise ReplayDivergedError(
@@ -246,8 +296,8 @@ def _agrees_with_record(
         if (off := relative_distance(*pair)) > TOLERANCE:
             raise ReplayDivergedError(
                 f"replay: {entry.request_id}: {what} must be within {TOLERANCE:g} of "
-                f"the committed one, relative to its norm, got {off:.3g}; use the "
-                "data, versions and processor type that committed it"
+                f"the committed one, relative to its norm, got {off:.3g}; "
+                f"{_remedy(outcome)}"
             )
 
     if folder.path(rel := f"{entry.at}/{SKETCH}").is_file():
@@ -272,6 +322,22 @@ def _agrees_with_record(
         work = known["cost"]["sample_gradients"]
         check("the number of gradients", outcome.cost.sample_gradients, work)
     return False
+
+
+def _remedy(outcome: Outcome) -> str:
+    """Return what to do about a replay that differs by more than the tolerance."""
+    steps = ""
+    if outcome.chosen.get("solver") == "summed":
+        steps = "summed steps in float32 amplify rounding, and do not"
+    elif "sampler" in outcome.chosen and not outcome.run.model.convex:
+        steps = "a token's steps in float32 amplify rounding, and may not"
+    if not steps or outcome.run.config.dtype != "float32":
+        return "use the data, versions and processor type that committed it"
+    return (
+        f"{steps} replay on another processor or with another kernel: use the "
+        "processor type, compiler and versions that committed it, or restore "
+        "state/final.safetensors from a copy"
+    )
 
 
 def _attempt_from_entries(

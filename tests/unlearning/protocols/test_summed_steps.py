@@ -20,6 +20,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
+from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
@@ -151,12 +152,13 @@ def test_an_attempt_is_resumed_and_replayed_with_its_solver(
     with monkeypatch.context() as patch:
         patch.setattr(fast_retrain, "suits_summed_steps", lambda run: summed)
         patch.setattr(OutcomeFolder, "write", killed)
-        expected = unlearn(run, REQUEST, "fast-retrain")
+        with algorithms_of(VERSION_0_4 if begun.startswith("by") else RELEASE):
+            expected = unlearn(run, REQUEST, "fast-retrain")
         with pytest.raises(KeyboardInterrupt):
             unlearn(run, REQUEST, "fast-retrain", folder=tmp_path)
     (file,) = tmp_path.glob("outcomes/*/attempt.json")
     attempt = json.loads(file.read_text())
-    assert attempt.pop("chosen") == {"solver": "summed" if summed else "token"}
+    assert attempt.pop("chosen")["solver"] == ("summed" if summed else "token")
     if begun.startswith("by"):
         file.write_text(json.dumps(attempt | {"algorithms": VERSION_0_4}))
     monkeypatch.setattr(fast_retrain, "suits_summed_steps", lambda run: not summed)

@@ -30,6 +30,7 @@ from dfl_unlearn.evaluation.audits.references.retain_set_optimum import (
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.independent_trainings import BLOCK_REPLICAS
+from dfl_unlearn.unlearning.chosen_options import resolved
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import (
@@ -157,7 +158,7 @@ class TokenWalkExperiment(ReplicatedExperiment):
             claim = Claim.of(self.protocol, self._base, self.setting.request, route)
         claim = replace(claim, start=replace(claim.start, noise_std=noise_std))
         peers = ProtocolContext(self.protocol, view, self.setting.request, tree)
-        token = _RetainOnlyToken(self.protocol, peers, route, claim)
+        token = _RetainOnlyToken(resolved(self.protocol, view), peers, route, claim)
         token.certificate = self._certificate  # the altered noise has none
         return peers, token
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
+from dfl_unlearn._core.key_value_format import format_settings_line
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import (
     CLAIMED,
@@ -153,6 +154,8 @@ def _certificate_block(label: str, outcome: Outcome, notes: list[str]) -> Html:
         h.tag("span", _assumptions_line(certificate), class_="soft"),
     )
     parts: list[object] = [h.tag("p", _MEANING[status])]
+    if outcome.chosen:
+        parts.append(h.tag("p", f"Chosen: {format_settings_line(outcome.chosen)}"))
     if certificate is not None:
         parts += _certificate_details(certificate)
     if outcome.evidence is not None:

@@ -136,6 +136,7 @@ class R2d(R2dHyperparameters):
     claim: ClassVar[Literal["certified"]] = "certified"
     needs_independent_samples: ClassVar[bool] = True
     network_settings: ClassVar[Mapping[str, Any]] = {"rewind": 0.85, "epsilon": None}
+    network_settings_by_name_only: ClassVar[bool] = True  # an object keeps its epsilon
     keeps: ClassVar[frozenset[str]] = frozenset({STATE, PLACE})
 
     @property

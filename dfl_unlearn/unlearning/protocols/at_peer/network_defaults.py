@@ -3,11 +3,16 @@
 from dataclasses import replace
 from typing import Any
 
-from dfl_unlearn._core.stated_options import has_stated_options
+from dfl_unlearn._core.stated_options import as_stated, has_stated_options
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
-from dfl_unlearn.unlearning.single_model.interface import Budget, methods, uses_of
+from dfl_unlearn.unlearning.single_model.interface import (
+    Budget,
+    can_stand_for_its_name,
+    methods,
+    uses_of,
+)
 
 # An epoch has few steps at a small peer and many at a large one, so steps are limited.
 _STEPS = 20
@@ -41,9 +46,9 @@ def network_fields(given: Any) -> dict[str, Any]:
 
 def _stands_for_its_name(method: object) -> bool:
     kind = type(method)
-    if isinstance(method, R2d) or required_field_names(kind):
+    if not can_stand_for_its_name(method) or required_field_names(kind):
         return False
     # In a sweep's folder, an object keeps the settings with which the sweep began.
     if has_stated_options(method) and active_release() > VERSION_0_4:
         return False
-    return method == kind()
+    return bool(as_stated(method) == as_stated(kind()))

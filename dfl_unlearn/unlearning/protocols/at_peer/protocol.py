@@ -11,10 +11,11 @@ proof (``unlearning.protocols.at_peer.rewind_certificate``).
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.stated_options import as_stated
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -140,6 +141,13 @@ class AtPeer(AtPeerFields, SupportAttributes):
         """Validate the hyperparameters, including those specific to ``reentry``."""
         super().__post_init__()
         choose_variant(self).check_fields()
+
+    def __eq__(self, other: object) -> bool:
+        """Compare the fields; here a method runs with its options, stated or not."""
+        if type(other) is not type(self):
+            return NotImplemented
+        ours = [as_stated(getattr(self, each.name)) for each in fields(self)]
+        return ours == [as_stated(getattr(other, each.name)) for each in fields(self)]
 
     @staticmethod
     def for_network(method: object, **options: Any) -> "AtPeer":

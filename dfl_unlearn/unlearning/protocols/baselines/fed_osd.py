@@ -21,6 +21,7 @@ References:
 
 import math
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 import torch
@@ -31,9 +32,13 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
+from dfl_unlearn.unlearning.chosen_options import (
+    check_earlier_steps,
+    chosen_earlier_steps,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
@@ -65,6 +70,7 @@ from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_ra
 
 DEFAULT_RATE = 3.0
 """Learning rate relative to training's; chosen for an MLP under five local steps."""
+_EARLIER_STEPS = ("pseudoinverse",)
 _NEGLIGIBLE = 1e-6  # relative length below which a direction is rounding error
 
 
@@ -78,6 +84,8 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
             learning-rate schedule restarts. None is a fifth of the rounds of training.
         rounds: Unlearning rounds, >= 1, each with training's local steps.
         learning_rate: Their learning rate, > 0. None is 3 times training's initial one.
+        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
+            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import FedOsd, ForgetRequest, PeerData, simulate, unlearn
@@ -90,6 +98,7 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
 
     rounds: int = 10
     learning_rate: float | None = None
+    earlier_steps: tuple[str, ...] = ()
 
     _name = "fed-osd"
 
@@ -105,10 +114,15 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         super().__post_init__()
+        check_earlier_steps(self.earlier_steps, _EARLIER_STEPS)
         wrong = InvalidHyperparameterError
         check_round_counts(rounds=self.rounds, at_least=1)
         if self.learning_rate is not None:
             validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
+
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the steps of an earlier release."""
+        return chosen_earlier_steps(self.earlier_steps, _EARLIER_STEPS, run)
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a model without classes."""
@@ -170,7 +184,8 @@ class FedOsd(OneModelBaseline, RecoveringBaseline):
             peers.retain,
         )
         before, train = peers.run.state.mean(), LocalRounds(replace(run, data=data))
-        project = _by_dot_products if active_release() > VERSION_0_4 else _by_inverse
+        inverts = "pseudoinverse" in self.earlier_steps
+        project = _by_inverse if inverts else _by_dot_products
         with recovery_by_round(run, data, start) as record:
             for t in range(start.round, start.round + rounds):
                 params = state.params

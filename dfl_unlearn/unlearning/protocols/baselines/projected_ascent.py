@@ -18,6 +18,7 @@ References:
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
@@ -36,6 +37,11 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
+from dfl_unlearn.unlearning.chosen_options import (
+    check_earlier_steps,
+    chosen_earlier_steps,
+    resolved,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
@@ -46,6 +52,7 @@ from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import 
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport
 
+_EARLIER_STEPS = ("stop_at_chance",)
 _UNTRAINED = 10
 _MOMENTUM = 0.9
 _GRADIENT_CLIP = 5.0
@@ -65,6 +72,8 @@ class ProjectedAscent(OneModelBaseline):
             They restore accuracy, but also part of what was forgotten.
         distance: The distance from the peer's model at which the ascent stops, as a
             fraction of the radius, > 0. None is 0.12, as in the authors' example.
+        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
+            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, ProjectedAscent
@@ -82,6 +91,7 @@ class ProjectedAscent(OneModelBaseline):
     batch_size: int = 64
     recovery_rounds: int = 1
     distance: float | None = None
+    earlier_steps: tuple[str, ...] = ()
 
     _name = "projected-ascent"
     supports = ProtocolSupport(
@@ -91,7 +101,7 @@ class ProjectedAscent(OneModelBaseline):
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
         recovery = scale.affordable(scale.rounds, 0.8)
-        if self._stops_at_chance_level():
+        if self.distance is None and uses_algorithms_of_0_3():  # its stored trials
             return {"learning_rate": log_range(0.001, 1.0), "recovery_rounds": recovery}
         return {
             "distance": {"low": 0.05, "high": 0.95},
@@ -106,8 +116,14 @@ class ProjectedAscent(OneModelBaseline):
         check_round_counts(steps=self.steps, at_least=1)
         validate.integer(batch_size=self.batch_size, at_least=1, error=wrong)
         check_round_counts(recovery_rounds=self.recovery_rounds)
+        check_earlier_steps(self.earlier_steps, _EARLIER_STEPS)
         if self.distance is not None:
             validate.number(distance=self.distance, above=0, error=wrong)
+
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the steps of an earlier release, unless a distance is stated."""
+        possible = _EARLIER_STEPS if self.distance is None else ()
+        return chosen_earlier_steps(self.earlier_steps, possible, run)
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a model that is no classifier."""
@@ -124,6 +140,7 @@ class ProjectedAscent(OneModelBaseline):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after the ascent and the recovery rounds."""
+        earlier_steps = resolved(self, run).earlier_steps
         peers = ProtocolContext(self, run, request, rng)
         with observing_rounds(None):  # this round is not part of the recovery
             peers.train(1, "last")
@@ -131,7 +148,7 @@ class ProjectedAscent(OneModelBaseline):
         if not run.topology.server:
             peers.transport.all_reduce("mean model", centre.nbytes, owner)
         distances = _distances_to_untrained(run.model, centre, rng)
-        if self._stops_at_chance_level():
+        if "stop_at_chance" in earlier_steps:
             radius = sum(distances) / _UNTRAINED / 3
             theta, losses = self._ascend_to_chance_level(peers, centre, radius)
         else:
@@ -145,10 +162,6 @@ class ProjectedAscent(OneModelBaseline):
             trace={"forget_loss": np.array(losses)},
             info={"radius": radius, "correction_norm": float((theta - centre).norm())},
         )
-
-    def _stops_at_chance_level(self) -> bool:
-        """Return whether this continues an attempt or a sweep of version 0.3.0."""
-        return self.distance is None and uses_algorithms_of_0_3()
 
     def _ascend(
         self, peers: ProtocolContext, centre: Tensor, radius: float, own_model: Tensor

@@ -11,6 +11,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.chosen_options import resolved
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, label_of
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
@@ -53,8 +54,9 @@ class RecoveringBaseline(SupportAttributes):
         peers, rounds = ProtocolContext(self, run, request, rng), self.recovery_rounds
         if rounds is None:
             rounds = math.ceil(self.recovery_share * run.config.rounds)
-        models, info = self._step(peers)
-        self._recover(peers, models, rounds)
+        protocol = resolved(self, run)
+        models, info = protocol._step(peers)
+        protocol._recover(peers, models, rounds)
         return peers.outcome(info=info)
 
     def _step(self, peers: ProtocolContext) -> StepResult:

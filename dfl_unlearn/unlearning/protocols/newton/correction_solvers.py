@@ -32,7 +32,6 @@ from dfl_unlearn.models.curvature.subsampled_newton import (
     is_worth_subsampling,
     subsampled_newton_minimize,
 )
-from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_4,
     active_release,
@@ -55,6 +54,10 @@ _LEAST_WORK = 2000
 _POOR_FIT = (
     "Newton/Fisher did not recover the fit within its work budget: the loss on the "
     "retain set went from {:.3g} to {:.3g}. Raise recovery_rounds, or retrain."
+)
+_NOT_SUBSAMPLED = (
+    "The solver was L-BFGS, since subsampled Newton steps need a wide linear model and "
+    "a large retain set."
 )
 # LiSSA: samples per product, number of averaged runs, and maximum products per run. A
 # run stops once the remainder of its series is below 0.1.
@@ -82,11 +85,6 @@ class MeanCorrection:
     note: str = ""
 
 
-def with_solver_of(run: TrainedRun, protocol: NewtonFields) -> NewtonFields:
-    """Return the settings with the only solver of the first release, for its runs."""
-    return protocol if run.keyed else replace(protocol, solver="newton")
-
-
 def correct_mean_model(
     protocol: NewtonFields,
     peers: ProtocolContext,
@@ -108,7 +106,7 @@ def correct_mean_model(
     quick = protocol.steps_are_open
     if target is not None and protocol.curvature == "exact_cg":
         solve = _quasi_newton_to_target if quick else _newton_cg_to_target
-        if quick and subsamples(run.model, objective.rows):
+        if quick and protocol.subsampled_newton:
             solve = _subsampled_newton_to_target
         return solve(protocol, objective, start, target, costs)
     if quick:
@@ -139,11 +137,28 @@ def correct_mean_model(
     )
 
 
-def subsamples(model: FlatModel, rows: int) -> bool:
-    """Return whether the default solver begins with subsampled Newton steps."""
+def subsamples_by_default(run: TrainedRun) -> bool:
+    """Return the value of ``subsampled_newton`` that None stands for."""
+    rows = len(run.data.store)
     if active_release() == VERSION_0_4 and rows < LEAST_ROWS_OF_0_4:
         return False
-    return is_worth_subsampling(model, rows) and not uses_algorithms_of_0_3()
+    return is_worth_subsampling(run.model, rows) and not uses_algorithms_of_0_3()
+
+
+def chosen_subsampling(stated: bool | None, run: TrainedRun) -> dict[str, bool]:
+    """Return the entry of ``chosen_options`` for a strongly convex model's solver."""
+    if not (run.model.convex and run.model.l2 > 0):
+        return {}
+    return {
+        "subsampled_newton": subsamples_by_default(run) if stated is None else stated
+    }
+
+
+def can_subsample(protocol: NewtonFields, objective: Objective) -> bool:
+    """Return whether the model and the retain set suit subsampled Newton steps."""
+    least = LEAST_ROWS_OF_0_4 if "subsample_from_10000" in protocol.earlier_steps else 0
+    rows = objective.rows
+    return rows >= least and is_worth_subsampling(objective.model, rows)
 
 
 def _subsampled_newton_to_target(
@@ -154,6 +169,9 @@ def _subsampled_newton_to_target(
     costs: SolverCosts,
 ) -> MeanCorrection:
     """Reach the target by subsampled Newton steps, or by quasi-Newton if they stall."""
+    if not can_subsample(protocol, objective):
+        solved = _quasi_newton_to_target(protocol, objective, start, target, costs)
+        return replace(solved, note=_NOT_SUBSAMPLED)
     path = subsampled_newton_minimize(
         objective, start, target=target, spend=costs.all_reduce
     )

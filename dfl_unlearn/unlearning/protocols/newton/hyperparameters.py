@@ -9,6 +9,7 @@ from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
 from dfl_unlearn.unlearning.certificates.correction_weights import InfluenceWeights
+from dfl_unlearn.unlearning.chosen_options import check_earlier_steps
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.hyperparameter_checks import (
     check_choices,
@@ -35,6 +36,7 @@ Curvature = Literal[
     "linearized_gossip",
 ]
 
+EARLIER_STEPS = ("reserve_rounding", "subsample_from_10000")
 DIAGONALS = ("diag_fisher", "empirical_fisher")
 """Curvatures that can be made sparse."""
 
@@ -77,6 +79,9 @@ class NewtonFields(UnlearningProtocol):
             plain Newton steps, which are also used if ``curvature``, ``damping``,
             ``newton_steps`` or ``assume_stationary`` is changed, or
             ``newton_steps_max`` is lowered.
+        subsampled_newton: Whether ``auto`` begins with subsampled Newton steps instead
+            of L-BFGS. They need a linear model with at least 128 inputs and 2,000
+            retained samples. None chooses by the run.
         curvature: ``exact_cg``: conjugate gradients on exact Hessian-vector products;
             ``lissa``: a stochastic Hessian estimate; ``diag_fisher``,
             ``empirical_fisher`` (observed labels), ``block`` (dense per layer),
@@ -125,6 +130,8 @@ class NewtonFields(UnlearningProtocol):
             only the requester learns the sums and the points at which they are
             evaluated. The simulator does not implement this, so the certificate is
             conditional.
+        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
+            keep; see ``contributing/formats.md``.
     """
 
     # Stored descriptions of the settings list the fields in this order.
@@ -151,6 +158,8 @@ class NewtonFields(UnlearningProtocol):
     disclose_m: bool = False
     assume_secure_aggregation: bool = False
     solver: Solver = "auto"
+    subsampled_newton: bool | None = None
+    earlier_steps: tuple[str, ...] = ()
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -165,6 +174,9 @@ class NewtonFields(UnlearningProtocol):
         wrong = InvalidHyperparameterError
         check_epsilon_and_delta(self.epsilon, self.delta)
         check_choices(self, NewtonFields)
+        check_earlier_steps(self.earlier_steps, EARLIER_STEPS)
+        if self.subsampled_newton is not None:
+            validate.of_type(bool, subsampled_newton=self.subsampled_newton)
         validate.number(damping=self.damping, at_least=0, error=wrong)
         if self.sparsify is not None:
             validate.number(sparsify=self.sparsify, above=0, at_most=1, error=wrong)

@@ -42,6 +42,7 @@ not to a finite retraining run.
 from dataclasses import dataclass, replace
 from functools import partial
 from inspect import cleandoc, getdoc
+from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
@@ -51,6 +52,7 @@ from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
+from dfl_unlearn.unlearning.chosen_options import chosen_earlier_steps, resolved
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.newton import (
@@ -59,11 +61,17 @@ from dfl_unlearn.unlearning.protocols.newton import (
     mean_model_variant,
 )
 from dfl_unlearn.unlearning.protocols.newton.certificate import state_guarantee
+from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
+    chosen_subsampling,
+)
 from dfl_unlearn.unlearning.protocols.newton.diagnostics import diagnostics
 from dfl_unlearn.unlearning.protocols.newton.fixed_point_variant import (
     FixedPointVariant,
 )
-from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
+from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
+    EARLIER_STEPS,
+    NewtonFields,
+)
 from dfl_unlearn.unlearning.protocols.newton.requester_only_variant import (
     RequesterAloneVariant,
 )
@@ -166,13 +174,22 @@ class NewtonFisher(NewtonFields, SupportAttributes):
             dissemination="flood",
         )
 
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the solver for a run, and the steps of an earlier release."""
+        earlier = chosen_earlier_steps(self.earlier_steps, EARLIER_STEPS, run)
+        if not run.keyed:  # the only solver of the first release
+            return {"solver": "newton"} | earlier
+        if not self.steps_are_open:
+            return earlier
+        return chosen_subsampling(self.subsampled_newton, run) | earlier
+
     def check_training(self, config: SimulationConfig) -> None:
         """Reject hyperparameters that the training configuration cannot support."""
         checks.check_training_config(self, config)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject an unsupported run or request, or a release over budget."""
-        checks.check_run_request_and_budget(self._variant, run, request)
+        checks.check_run_request_and_budget(resolved(self, run)._variant, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity to which the noise will be calibrated."""
@@ -181,7 +198,7 @@ class NewtonFisher(NewtonFields, SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the outcome of ``correct_and_release``."""
         peers = ProtocolContext(self, run, request, rng)
-        return correct_and_release(peers, self._variant)
+        return correct_and_release(peers, resolved(self, run)._variant)
 
 
 def correct_and_release(peers: ProtocolContext, variant: NewtonVariant) -> Outcome:

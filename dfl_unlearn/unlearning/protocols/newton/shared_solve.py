@@ -17,12 +17,10 @@ from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.simulation.training_cache.shared_corrections import shared_corrections
 from dfl_unlearn.simulation.training_cache.shared_results import Solution
 from dfl_unlearn.simulation.training_cache.training_key import training_key
-from dfl_unlearn.unlearning.algorithm_release import active_release
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     MeanCorrection,
     correct_mean_model,
-    with_solver_of,
 )
 from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.solver_costs import SolverCosts
@@ -44,7 +42,6 @@ def correct_mean_model_once(
 
     With secure noise it is never stored, since it would reveal that noise.
     """
-    protocol = with_solver_of(peers.run, protocol)
     costs, shared, key = SolverCosts(peers), shared_corrections(), None
 
     def solve() -> MeanCorrection:
@@ -115,7 +112,6 @@ def _correction_key(
         {name: getattr(protocol, name) for name in names},
         [*aim, request.request_id, request.requester, run.rng, peers.rng],
         [run.info.get(name) for name in ("arithmetic", "sample_gradients")],
-        active_release(),
     ]
     text = json.dumps(facts, sort_keys=True, default=repr)
     return sha256(text.encode()).hexdigest()[:32]

@@ -16,7 +16,6 @@ from dfl_unlearn.engine.personal_state import UNNOISED
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.rounding_margin import ROUNDING_SHARE
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     observers_without_prior_view,
@@ -159,7 +158,8 @@ class NewtonVariant(ABC):
         """Return the dtype for whose rounding error a share of the cap is reserved."""
         # Noise is added in float64, so rounding to the run's dtype is post-processing.
         # The noise of oracle_residual is scaled by this error, and must not vanish.
-        if self.protocol.calibration == "oracle_residual" or uses_algorithms_of_0_3():
+        reserved = "reserve_rounding" in self.protocol.earlier_steps
+        if self.protocol.calibration == "oracle_residual" or reserved:
             return run.state.params.dtype
         return torch.float64
 

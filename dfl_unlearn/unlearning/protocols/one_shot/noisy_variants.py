@@ -30,14 +30,12 @@ from dfl_unlearn.models.curvature.stored.kfac_step import (
     kfac_step_and_cost,
     kronecker_factor_sums,
 )
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     forget_counts_by_owner,
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     correct_mean_model,
-    with_solver_of,
 )
 from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     PriorBound,
@@ -145,14 +143,13 @@ class StoredHessianVariant(StoredStatisticsVariant):
         if step.distance <= protocol.residual_cap or protocol.views:
             return step
         peers.broadcast(peers.request.requester, step.rows[0])
-        settings = with_solver_of(peers.run, protocol)
-        solved = continue_with_solver(settings, peers, objective, step)
+        solved = continue_with_solver(protocol, peers, objective, step)
         return replace(
             solved,
             distance=solved.residuals[-1] / peers.run.model.l2,
             note="The error bound of the single step exceeded "
             f"residual_cap={protocol.residual_cap:.3g}, so {_CONTINUED} The model "
-            "ridge-head never needs this.",
+            f"ridge-head never needs this. {solved.note}".rstrip(),
         )
 
     def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
@@ -247,6 +244,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
 
     contents = "Kronecker factors of the Fisher information"
     solves_whole_peers = False
+    checks_step = True
 
     def subtract_forget_set(self, peers: ProtocolContext, objective: Objective) -> None:
         """Subtract the forget set's factors, at the point of the stored ones."""
@@ -298,7 +296,7 @@ class StoredFactorsVariant(StoredStatisticsVariant):
         No distance is claimed even after a convex solve: the status of the certificate
         must not depend on the forget set.
         """
-        if uses_algorithms_of_0_3():
+        if not self.checks_step:
             return step
         start, move = step.models[0], step.move
         assert move is not None
@@ -380,13 +378,15 @@ def continue_with_solver(
     model, start = peers.run.model, step.models[0]
     target = protocol.residual_cap * model.l2 if model.convex and model.l2 else None
     path = correct_mean_model(protocol, peers, objective, step.rows[0], target=target)
+    note = path.note
+    if note and target is None:  # it advises settings that this protocol does not have
+        note = "It did not recover the fit; compare with retrain."
     return replace(
         step,
         rows=path.theta.expand_as(step.rows),
         move=path.theta - start,
         residuals=(*step.residuals, *path.residuals),
-        # The solver's own note advises settings that this protocol does not have.
-        note="It did not recover the fit; compare with retrain." if path.note else "",
+        note=note,
     )
 
 

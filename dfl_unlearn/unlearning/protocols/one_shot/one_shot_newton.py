@@ -41,14 +41,24 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_4,
     active_release,
-    uses_algorithms_of_0_3,
 )
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
+from dfl_unlearn.unlearning.chosen_options import (
+    check_earlier_steps,
+    chosen_earlier_steps,
+    resolved,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.newton import checks
 from dfl_unlearn.unlearning.protocols.newton.certificate import state_guarantee
+from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
+    chosen_subsampling,
+)
 from dfl_unlearn.unlearning.protocols.newton.diagnostics import diagnostics
+from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
+    EARLIER_STEPS as NEWTON_STEPS,
+)
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import (
     SECOND_ORDER,
     NewtonFisher,
@@ -69,6 +79,7 @@ from dfl_unlearn.unlearning.protocols.one_shot.transfer_to_requester import (
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
+_EARLIER_STEPS = (*NEWTON_STEPS, "plain_newton", "unchecked_step", "store_owner_sums")
 _LARGEST_CAP = 0.06
 _CAP_AT_UNIT_L2 = 6e-4
 
@@ -107,6 +118,9 @@ class OneShotNewton(SupportAttributes):
         solve_whole_peers: Whether the solver continues if a classifier's heuristic step
             finds nothing memorized at a whole peer, whose clean samples can hide a
             backdoor. None is True, except in attempts and sweeps of version 0.4.0.
+        subsampled_newton: For the solver, as in ``NewtonFisher``.
+        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
+            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
@@ -123,6 +137,8 @@ class OneShotNewton(SupportAttributes):
     residual_cap: float | None = None
     noise_mode: NoiseMode = "simulated"
     solve_whole_peers: bool | None = None
+    subsampled_newton: bool | None = None
+    earlier_steps: tuple[str, ...] = ()
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -134,16 +150,18 @@ class OneShotNewton(SupportAttributes):
         validate.one_of(("joint", "view_joint"), scope=self.scope)
         if self.solve_whole_peers is not None:
             validate.of_type(bool, solve_whole_peers=self.solve_whole_peers)
+        check_earlier_steps(self.earlier_steps, _EARLIER_STEPS)
         self._as_newton_fisher(1.0)
 
-    def chosen_options(self, run: TrainedRun) -> dict[str, bool]:
-        """Return the value of ``solve_whole_peers``."""
-        return {"solve_whole_peers": self._solves_whole_peers}
-
-    @property
-    def _solves_whole_peers(self) -> bool:
-        stated = self.solve_whole_peers
-        return active_release() > VERSION_0_4 if stated is None else stated
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return when and how the solver continues, and an earlier release's steps."""
+        solves = self.solve_whole_peers
+        if solves is None:
+            solves = active_release() > VERSION_0_4
+        chosen = {"solve_whole_peers": solves}
+        if stored.statistics_kind(run.model) != "ridge":
+            chosen |= chosen_subsampling(self.subsampled_newton, run)
+        return chosen | chosen_earlier_steps(self.earlier_steps, _EARLIER_STEPS, run)
 
     @property
     def supports(self) -> ProtocolSupport:
@@ -216,7 +234,7 @@ class OneShotNewton(SupportAttributes):
                     "'view_joint'; a message without noise is needed: leave it out"
                 )
         if stored.statistics_kind(run.model) != "ridge":
-            variant = self._variant(run.model, statistics)
+            variant = resolved(self, run)._variant(run.model, statistics)
             checks.check_run_request_and_budget(variant, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
@@ -228,15 +246,17 @@ class OneShotNewton(SupportAttributes):
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the outcome; its personal state is the reduced statistics."""
+        protocol = resolved(self, run)
+        keep_own = "store_owner_sums" in protocol.earlier_steps
         with untimed():
-            statistics, cost = _prepare_statistics(run)
+            statistics, cost = _prepare_statistics(run, keep_own=keep_own)
         peers = ProtocolContext(self, run, request, rng)
         reduced: stored.Statistics | None
         if stored.statistics_kind(run.model) == "ridge":
             reduced = subtract_and_solve(peers, statistics)
             fields: dict[str, Any] = {"certificate": ridge_certificate(run, request)}
         else:
-            variant = self._variant(run.model, statistics)
+            variant = protocol._variant(run.model, statistics)
             reduced, fields = correct_at_requester(peers, variant)
         own: Personal = {}
         if reduced is not None:
@@ -248,10 +268,14 @@ class OneShotNewton(SupportAttributes):
     def _variant(
         self, model: FlatModel, statistics: stored.Statistics
     ) -> StoredStatisticsVariant:
+        release = self.release(model)
         if stored.statistics_kind(model) == "hessian":
-            return StoredHessianVariant(self.release(model), statistics)
-        variant = StoredFactorsVariant(self.release(model), statistics)
-        variant.solves_whole_peers = self._solves_whole_peers
+            if "plain_newton" in self.earlier_steps:
+                release = replace(release, solver="newton")
+            return StoredHessianVariant(release, statistics)
+        variant = StoredFactorsVariant(release, statistics)
+        variant.solves_whole_peers = bool(self.solve_whole_peers)
+        variant.checks_step = "unchecked_step" not in self.earlier_steps
         return variant
 
     def _as_newton_fisher(self, default_cap: float) -> NewtonFisher:
@@ -264,14 +288,16 @@ class OneShotNewton(SupportAttributes):
             else self.residual_cap,
             noise_mode=self.noise_mode,
             recovery_rounds=0,
+            subsampled_newton=self.subsampled_newton,
+            earlier_steps=tuple(x for x in self.earlier_steps if x in NEWTON_STEPS),
         )
 
 
 def _prepare_statistics(
-    run: TrainedRun,
+    run: TrainedRun, *, keep_own: bool
 ) -> tuple[stored.Statistics, dict[str, Any] | None]:
     """Return the stored or newly computed statistics, and their unreported cost."""
-    statistics, keep_own = stored.Statistics.find_for_run(run), uses_algorithms_of_0_3()
+    statistics = stored.Statistics.find_for_run(run)
     if (
         statistics is None
         or (keep_own and statistics.omits_own)

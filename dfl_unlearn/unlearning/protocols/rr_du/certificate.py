@@ -48,7 +48,6 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     check_privacy_budget,
     observers_without_prior_view,
@@ -386,7 +385,8 @@ def _run_conditions(
     provided that its constants do not depend on the forget set.
     """
     reads_forget_set = variant.protocol.alignment == "lightweight"
-    if variant.ball is None or reads_forget_set or uses_algorithms_of_0_3():
+    assumed = "assume_training_steps" in variant.protocol.earlier_steps
+    if variant.ball is None or reads_forget_set or assumed:
         return run.conditions(request)
     conditions = run.conditions(request, steps=False)
     captured = run.model.loss_condition

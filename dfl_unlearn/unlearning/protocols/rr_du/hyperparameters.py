@@ -1,13 +1,14 @@
 """Hyperparameters of randomized-restart decentralized unlearning (RR-DU)."""
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.bounds.network_dp import CYFFERS_KAPPA
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.unlearning.chosen_options import check_earlier_steps
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.hyperparameter_checks import (
     check_choices,
@@ -16,6 +17,11 @@ from dfl_unlearn.unlearning.hyperparameter_checks import (
 from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import Alignment
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import NaturalVisit
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
+
+Sampler = Literal["per_peer", "per_hop"]
+TOKEN_STEPS = ("no_laps", "float64_messages", "float64_convex_token")
+"""The ``earlier_steps`` of every token, also that of ``fast-retrain``."""
+EARLIER_STEPS = (*TOKEN_STEPS, "no_ball", "assume_training_steps")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +103,11 @@ class RrDuFields(UnlearningProtocol):
         max_visit_weight: Maximum importance weight.
         dissemination: How the result is sent: ``tree``, ``flood``, ``push`` or
             ``gossip_average``; see ``engine.messages.transport``.
+        sampler: The random streams of the batches: one ``per_peer``, or one
+            ``per_hop``, which is slower. None is ``per_peer`` if the steps are fitted
+            to the run (see ``relearning``), whatever the kernel.
+        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
+            keep; see ``contributing/formats.md``.
     """
 
     # Stored descriptions of the settings list the fields in this order.
@@ -131,8 +142,8 @@ class RrDuFields(UnlearningProtocol):
     relearning: Literal["fitted", "plain"] = "fitted"
     noise_enters: Literal["gradient", "step"] = "gradient"
     noise_constant: float = CYFFERS_KAPPA
-
-    ball_in_every_run = False  # in runs of the first release, rr-du has no ball
+    sampler: Sampler | None = None
+    earlier_steps: tuple[str, ...] = ()
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
@@ -147,6 +158,9 @@ class RrDuFields(UnlearningProtocol):
         wrong = InvalidHyperparameterError
         check_epsilon_and_delta(self.epsilon, self.delta)
         check_choices(self, RrDuFields)
+        check_earlier_steps(self.earlier_steps, EARLIER_STEPS)
+        if self.sampler is not None:
+            validate.one_of(get_args(Sampler), sampler=self.sampler)
         restart = self._given("restart_probability")
         validate.number(**restart, above=0, at_most=1, error=wrong)
         validate.integer(

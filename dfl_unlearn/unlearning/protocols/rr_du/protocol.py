@@ -43,6 +43,7 @@ retained data the exact and corrected steps use. Iterates are not projected onto
 
 from dataclasses import dataclass
 from inspect import cleandoc, getdoc
+from typing import Any
 
 import numpy as np
 
@@ -59,10 +60,14 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
     reject_secure_after_seeded,
 )
+from dfl_unlearn.unlearning.chosen_options import resolved
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.rr_du import walk_planning
-from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
+from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import (
+    EARLIER_STEPS,
+    RrDuFields,
+)
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import Route
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token, Watch
 from dfl_unlearn.unlearning.protocols.rr_du.variants import (
@@ -140,9 +145,13 @@ class RrDu(RrDuFields, SupportAttributes):
             noise_constant=1.0,
         )
 
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the sampler, and the steps of an earlier release."""
+        return walk_planning.chosen_token_options(self, run, EARLIER_STEPS)
+
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
         """Return the parts of ``needs`` not required: all, if the ball is used."""
-        needed = choose_variant(self, run).needs_record
+        needed = choose_variant(resolved(self, run), run).needs_record
         return frozenset() if needed else self.supports.needs
 
     def check_network(self, topology: Topology, request: ForgetRequest) -> None:
@@ -173,7 +182,7 @@ class RrDu(RrDuFields, SupportAttributes):
 
     def route(self, run: TrainedRun, request: ForgetRequest) -> Route:
         """Return the token's route, which does not depend on the data."""
-        return walk_planning.plan_route(self, run, request)
+        return walk_planning.plan_route(resolved(self, run), run, request)
 
     def unlearn(
         self,

@@ -15,8 +15,8 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     project_ball_,
 )
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
-from dfl_unlearn.unlearning.batch_gradients import Rows, computes_in_c
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.unlearning.batch_gradients import Rows
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
@@ -39,8 +39,8 @@ Watch = Callable[[int, Tensor], None]
 class Token:
     """The travelling model and the steps that its holders take.
 
-    Whatever is clipped or noised for the certificate is float64 on the CPU. A neural
-    network that only relearns from the retain set travels in training's precision on
+    Whatever is clipped or noised for the certificate is float64 on the CPU. A model
+    that only relearns from the retain set travels in training's precision on
     the run's device: that is post-processing of the initial release.
 
     Attributes:
@@ -67,7 +67,10 @@ class Token:
         schedule = WalkSchedule.of(protocol, run, request)
         self._schedule = schedule.for_laps(run, request) if route.laps else schedule
         self.rule = schedule.rule(protocol, run)
-        has_kernel = not run.model.convex or computes_in_c(run)
+        # No kernel serves a special convex model, such as a linearized network.
+        in_float64 = type(run.model) is not FlatModel and run.model.structure is None
+        in_float64 |= "float64_convex_token" in protocol.earlier_steps
+        has_kernel = not (run.model.convex and in_float64)
         in_training_precision = schedule.origin is not None and has_kernel
         self._local = peers.gradients(exact=not in_training_precision)
         self._scale = claim.scale  # N p_v, each peer's weight in the objective
@@ -118,7 +121,8 @@ class Token:
                 copies[hop] = deepcopy((self.theta, self.rule))
         if route.faulty is not None:
             self.theta = copies[route.last][0]
-        sent = self.theta if active_release() > VERSION_0_4 else self.start
+        sends_float64 = "float64_messages" in self.protocol.earlier_steps
+        sent = self.start if sends_float64 else self.theta
         self.theta = self.theta.to(self.start)
         peers = self._peers
         # The optimizer's moments travel with the model.
@@ -333,7 +337,7 @@ class Token:
         if batch_size is None or batch_size >= len(rows):
             return rows
         name = self._request.request_id
-        if self._local.compiled:  # keying every hop would take a fifth of its time
+        if self.protocol.sampler == "per_peer":  # a key per hop adds a fifth in time
             if peer not in self._draws:
                 self._draws[peer] = self._rng.numpy("method", who=peer, request=name)
             return self._draws[peer].choice(rows, batch_size, False, shuffle=False)

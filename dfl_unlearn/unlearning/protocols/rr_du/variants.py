@@ -91,12 +91,12 @@ def uses_public_ball(protocol: RrDuFields) -> bool:
 
 
 def choose_variant(protocol: RrDuFields, run: TrainedRun) -> RrDuVariant:
-    """Return the variant for the hyperparameters; runs of 0.1.0 use no ball."""
+    """Return the variant for the hyperparameters."""
     if protocol.calibration == "lamri_view":
         return PublishedNoiseVariant(protocol)
     if protocol.certify == "transcript":
         return TranscriptOnlyVariant(protocol)
-    if uses_public_ball(protocol) and (run.keyed or protocol.ball_in_every_run):
+    if uses_public_ball(protocol) and "no_ball" not in protocol.earlier_steps:
         if protocol.relearning == "fitted":
             return NearInitialVariant(protocol, run)
         return PublicBallVariant(protocol, ball=protocol.public_radius)

@@ -37,6 +37,16 @@ _OF_A_WEIGHT = 0.15  # Adam's rate relative to the median initial parameter size
 _OF_TRAINING = 5.0  # maximum ratio to training's rate, which is small if pretrained
 
 
+def has_own_steps(protocol: RrDuFields) -> bool:
+    """Return whether the hyperparameters rule out steps that are fitted to the run."""
+    return (
+        protocol.learning_rate != RrDuFields.learning_rate
+        or protocol.optimizer != RrDuFields.optimizer
+        or protocol.alignment == "lightweight"
+        or bool(protocol.visit_noise_std)
+    )
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class WalkSchedule:
     """Length, batch size and step schedule of a token walk.
@@ -61,13 +71,7 @@ class WalkSchedule:
         batch, peers = config.local.batch_size, len(run.topology.members)
         hops = protocol.hops or max(_LEAST_HOPS, _HOPS_PER_PEER * peers)
         rows = None if batch is None else batch * protocol.local_batches
-        own_steps = (
-            protocol.learning_rate != RrDuFields.learning_rate
-            or protocol.optimizer != RrDuFields.optimizer
-            or protocol.alignment == "lightweight"
-            or protocol.visit_noise_std
-        )
-        if own_steps or not isinstance(variant, NearInitialVariant):
+        if has_own_steps(protocol) or not isinstance(variant, NearInitialVariant):
             return cls(hops=hops, rows=rows)
         if protocol.hops or protocol.local_batches != RrDuFields.local_batches:
             return cls(hops=hops, rows=rows, origin=variant.initial)

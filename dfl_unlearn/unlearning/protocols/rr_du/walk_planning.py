@@ -1,5 +1,7 @@
 """Checks of an RR-DU walk, and its route and guarantee, before anything is spent."""
 
+from typing import Any
+
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
@@ -7,8 +9,10 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.random_walks import Walk, refuse_dead_ends
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5, active_release
+from dfl_unlearn.unlearning.batch_gradients import computes_in_c
 from dfl_unlearn.unlearning.certificates.shared_assumptions import check_multiple_peers
+from dfl_unlearn.unlearning.chosen_options import chosen_earlier_steps, resolved
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
 from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
@@ -19,8 +23,14 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_route import (
     sample_token_route,
 )
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token
-from dfl_unlearn.unlearning.protocols.rr_du.variants import VerifiedBoundVariant
-from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import WalkSchedule
+from dfl_unlearn.unlearning.protocols.rr_du.variants import (
+    VerifiedBoundVariant,
+    uses_public_ball,
+)
+from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import (
+    WalkSchedule,
+    has_own_steps,
+)
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     next_round_with_requester,
     restrict_to_final_members,
@@ -37,6 +47,22 @@ _ROUTE_FIELDS = (
     "max_visit_weight",
     "max_visits",
 )
+
+
+def chosen_token_options(
+    protocol: RrDuFields, run: TrainedRun, possible: tuple[str, ...]
+) -> dict[str, Any]:
+    """Return a token's sampler, and those ``possible`` earlier steps that apply."""
+    relearns = uses_public_ball(protocol) and protocol.relearning == "fitted"
+    per_peer = relearns and not has_own_steps(protocol)
+    if active_release() <= VERSION_0_5:  # the kernel chose the sampler and precision
+        has_ball = run.keyed or "no_ball" not in possible
+        per_peer = per_peer and has_ball and computes_in_c(run)
+    sampler = protocol.sampler or ("per_peer" if per_peer else "per_hop")
+    if sampler == "per_peer":
+        possible = tuple(x for x in possible if x != "float64_convex_token")
+    earlier = chosen_earlier_steps(protocol.earlier_steps, possible, run)
+    return {"sampler": sampler} | earlier
 
 
 def check_topology_walkable(
@@ -75,7 +101,7 @@ def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) ->
     all of which are public.
     """
     schedule = WalkSchedule.of(protocol, run, request)
-    if uses_algorithms_of_0_3() or not _is_default_walk(protocol, schedule):
+    if "no_laps" in protocol.earlier_steps or not _is_default_walk(protocol, schedule):
         return _random_walk(protocol, run, request, schedule.hops)
     if schedule.over_budget:
         return _laps(run, request, schedule)
@@ -139,6 +165,7 @@ def _random_walk(
 def prepare_token(protocol: RrDuFields, peers: ProtocolContext) -> Token:
     """Plan the walk, and restrict ``peers.run`` to those present after training."""
     run, request = peers.run, peers.request
+    protocol = resolved(protocol, run)
     route = plan_route(protocol, run, request)
     if isinstance(peers.transport, FaultyTransport):
         peers.transport.clock = next_round_with_requester(run, request)
@@ -155,5 +182,6 @@ def plan_guarantee(
     protocol: RrDuFields, run: TrainedRun, request: ForgetRequest
 ) -> Claim:
     """Return the releases and the guarantee of the planned walk."""
+    protocol = resolved(protocol, run)
     route = plan_route(protocol, run, request)
     return Claim.of(protocol, restrict_to_final_members(run), request, route)

@@ -1,0 +1,91 @@
+"""The options that a protocol resolves before it starts; its steps read only fields.
+
+What an earlier release did differently has a name in the field ``earlier_steps``.
+``contributing/formats.md`` describes each.
+"""
+
+import copy
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import Any, TypeVar, cast
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_3,
+    VERSION_0_4,
+    VERSION_0_5,
+    active_release,
+)
+from dfl_unlearn.unlearning.support import optional_method
+
+P = TypeVar("P")
+
+_FIRST_RELEASE = 1
+_LAST_RELEASE = {
+    "no_ball": _FIRST_RELEASE,
+    "plain_newton": _FIRST_RELEASE,
+    "no_laps": VERSION_0_3,
+    "assume_training_steps": VERSION_0_3,
+    "reserve_rounding": VERSION_0_3,
+    "unchecked_step": VERSION_0_3,
+    "store_owner_sums": VERSION_0_3,
+    "stop_at_chance": VERSION_0_3,
+    "subsample_from_10000": VERSION_0_4,
+    "float64_messages": VERSION_0_4,
+    "pseudoinverse": VERSION_0_4,
+    "float64_convex_token": VERSION_0_5,
+}
+"""The last release that took each of the ``earlier_steps``."""
+
+
+def chosen_earlier_steps(
+    stated: tuple[str, ...], possible: tuple[str, ...], run: TrainedRun
+) -> dict[str, Any]:
+    """Return the entry of ``chosen_options`` for the steps that apply, if any do."""
+    steps = set(stated)
+    for name in possible:
+        last = _LAST_RELEASE[name]
+        # The first release is known by its runs, since its attempts have no number.
+        applies = not run.keyed if last == _FIRST_RELEASE else active_release() <= last
+        if applies:
+            steps.add(name)
+    return {"earlier_steps": tuple(sorted(steps))} if steps else {}
+
+
+def check_earlier_steps(stated: tuple[str, ...], possible: tuple[str, ...]) -> None:
+    """Reject a step that the protocol has never taken."""
+    validate.of_type(tuple, earlier_steps=stated)
+    for name in stated:
+        validate.one_of(possible, earlier_steps=name)
+
+
+def choose_options(protocol: object, run: TrainedRun) -> dict[str, Any]:
+    """Return a protocol's ``chosen_options``; none if it lacks that method."""
+    choose = optional_method(protocol, "chosen_options")
+    return {} if choose is None else dict(choose(run))
+
+
+def with_options(protocol: P, options: Mapping[str, Any]) -> P:
+    """Return a validated copy with other fields; a subclass keeps its attributes."""
+    if not options:
+        return protocol
+    names = [each.name for each in fields(cast(Any, protocol))]
+    changed = copy.copy(protocol)
+    for name, value in options.items():
+        validate.one_of(names, chosen_options=name)
+        object.__setattr__(changed, name, value)
+    if check := getattr(changed, "__post_init__", None):
+        check()
+    return changed
+
+
+def resolved(protocol: P, run: TrainedRun) -> P:
+    """Return a protocol with nothing left to choose; earlier choices stay."""
+    return with_options(protocol, choose_options(protocol, run))
+
+
+def options_from_json(stored: Any) -> dict[str, Any]:
+    """Return stored options, whose tuples JSON has turned into lists."""
+    validate.of_type(dict, chosen=stored)
+    return {k: tuple(x) if isinstance(x, list) else x for k, x in stored.items()}
