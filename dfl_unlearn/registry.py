@@ -108,6 +108,10 @@ class Registry(Generic[T]):
             del self._entries[name]
             self._names = {}
 
+    def rename(self, old: str, new: str) -> None:
+        """Move an entry to another name."""
+        self.replace(new, self._entries.pop(old))
+
     def replace(self, name: str, entry: Callable[..., Any]) -> None:
         """Put ``entry`` under ``name``, in place of any earlier entry."""
         self._entries[name] = entry

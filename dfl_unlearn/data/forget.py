@@ -137,7 +137,7 @@ class ForgetRequest:
     label: Value | None = None
     ids: tuple[str, ...] = ()
     test_items: tuple[int, ...] = ()
-    any_owner: bool = field(default=False, compare=False, metadata={"derived": True})
+    any_owner: bool = False
     by_index: bool = field(default=False, compare=False, metadata={"derived": True})
 
     def __post_init__(self) -> None:

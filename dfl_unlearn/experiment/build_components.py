@@ -42,7 +42,11 @@ from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.input_conversion import as_topology
 from dfl_unlearn.topology.load_and_save import load_topology
-from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_4,
+    active_release,
+    uses_algorithms_of_0_3,
+)
 from dfl_unlearn.unlearning.arguments import warn_of_ambiguities
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import label_of
@@ -78,6 +82,8 @@ def build_parts(
         given = held_object("model", experiment.model)
         if uses_algorithms_of_0_3():  # a case of a sweep that passed flat targets
             given = with_rules_of_0_3(with_column_targets(given, ()), data)
+        if active_release() <= VERSION_0_4 and isinstance(given, FlatModel):
+            given = given.without_stored_start().with_whole_batches()
         data = float_labels_to_classes(given, data)
         model = copy(as_model(given, data))
         model.sweep_key = experiment.model.fields["name"]

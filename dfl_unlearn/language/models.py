@@ -104,6 +104,7 @@ class LanguageModel(ModelWithData):
     keeps_start = True
     can_grow = True
     contents = "texts"
+    name_in_sweeps = "TextLossModule"
     editing = "you can delete or overwrite the forgotten texts and their images"
 
     def __init__(
@@ -145,6 +146,17 @@ class LanguageModel(ModelWithData):
         # By the limit, not by the texts: a forgotten one must not affect any rounding.
         per_text = encoder.longest * vocabulary_size(network)
         self.rows_at_a_time = max(1, _GRADIENT_LOGITS // per_text)
+
+    def _architecture(self) -> dict[str, object]:
+        reader = cast(TextLossModule, self._module)
+        return {
+            "network": reader.network,
+            "encoder": self.encoder,
+            "texts": self.texts,
+            "tokens": None if reader.encoded is None else reader.encoded.ids,
+            "start": self.start if self.keeps_start else None,
+            "custom loss": None,
+        }
 
     def init(self, rng: RngTree) -> Tensor:
         """Sample initial parameters: matrices from N(0, 0.02^2), scales 1, biases 0."""
@@ -448,6 +460,19 @@ class LoraModel(LanguageModel):
             self.mix_block = partial(
                 mixed_adapters, self.segments, aggregation, self.scale
             )
+
+    def _architecture(self) -> dict[str, object]:
+        parts = super()._architecture()
+        if getattr(self.mix_block, "func", None) is mixed_adapters:
+            parts["mix_block"] = None
+        return parts | {"adapter": (self.rank, self.scale, self.aggregation)}
+
+    def uncounted_weights(self) -> list[Tensor]:
+        """Add the frozen factors A of a fresh adapter."""
+        fresh = self._with_trained_adapter is None
+        buffers = self._module.named_buffers()
+        drawn = [value for name, value in buffers if fresh and "lora_A" in name]
+        return [*super().uncounted_weights(), *drawn]
 
     def without_stored_start(self) -> FlatModel:
         """Return the model with a fresh adapter, which replaced any up to 0.4.0."""

@@ -209,6 +209,7 @@ class FlatModel:
     jacobian_bound: float | None = None
     mix_block: Callable[[Tensor, Tensor], Tensor] | None = None
     sweep_key: str | None = None  # identifies a custom module within one sweep
+    name_in_sweeps = ""  # names stored cases, so it never changes; "" is the module's
 
     def __init__(
         self,
@@ -538,6 +539,38 @@ class FlatModel:
         if not same or saw not in (None, self.saw):
             found.condition = with_initial_weights_assumption(self.condition, saw)
         return found
+
+    def identity(self) -> dict[str, object]:
+        """Return what the user gave, by which a sweep recognizes the model.
+
+        The keys never change, and a new one must be None for existing programs.
+        """
+        condition, loss = self.condition, self._loss
+        is_custom = loss is not None and self.label_loss is None
+        return {
+            "l2": self.l2,
+            "start": self.start,
+            "zero_start": self.zero_start,
+            "saw": (self.saw, condition and (condition.source, condition.state)),
+            "metric": self.metric,
+            "mix_block": self.mix_block,
+            "jacobian_bound": self.jacobian_bound,
+            "feature_layer": self.feature_layer,
+            "loss": (self.loss_name, self._averages_labels, self._ignored_label),
+            "custom loss": (loss.given, loss.signed) if loss and is_custom else None,
+            "labels": (self.label_columns, self.label_loss),
+            "output": self.one_output and self.one_output.meaning,
+            "trains statistics": bool(self.statistics),
+            **self._architecture(),
+        }
+
+    def _architecture(self) -> dict[str, object]:
+        """Return the entries of ``identity`` that differ between kinds of models."""
+        return {"module": self._module}
+
+    def uncounted_weights(self) -> list[Tensor]:
+        """Return the module's tensors that we draw, or that ``start`` replaces."""
+        return list(self._module.parameters())
 
     def __repr__(self) -> str:
         """Return name or class, size and loss in one line."""

@@ -1,13 +1,14 @@
 """Linearization of a neural network: the expansion point and its provenance."""
 
 from dataclasses import dataclass
+from hashlib import sha256
 from typing import Any, get_args
 
 import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.arrays import as_float_inputs
+from dfl_unlearn._core.arrays import as_float_inputs, raw_bytes
 from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.as_model import as_model
@@ -95,10 +96,15 @@ def linearized(
     network = _flat_model_with_convex_loss(model, rows)
     point = _expansion_point(network, start, rng)
     origin = _worst_weight_provenance(network, saw, given=start is not None)
+    arrays = [start] if rows is None else [start, rows.inputs, rows.labels]
+    digests = [sha256(raw_bytes(x)).hexdigest() for x in arrays if x is not None]
+    arguments = (seed, steps, bound, *digests)
     if rows is None:
-        return LinearizedModel(
+        linear = LinearizedModel(
             network, point, l2=l2, bound=bound or _BOUND, origin=origin
         )
+        linear.made_from = arguments
+        return linear
     if steps is None and (start is not None or origin in ("other_data", "these_data")):
         steps = 0
     origin = _worse_provenance(origin, "other_data")
@@ -111,9 +117,11 @@ def linearized(
         bound = max(
             float(norms(as_float_inputs(x, torch.float64)).max()) for x in parts
         )
-    return LinearizedModel(
+    linear = LinearizedModel(
         network, point, l2=l2, bound=bound, origin=origin, public=rows.inputs
     )
+    linear.made_from = arguments
+    return linear
 
 
 @dataclass(frozen=True, eq=False)

@@ -121,10 +121,12 @@ class LinearizedModel(FlatModel):
         network: The original network.
         point: The linearization point, shape ``(P,)``.
         origin: Provenance of that point and of the network's constants.
+        made_from: The arguments from which ``linearized`` computed point and bound.
     """
 
     cpu_only = "linearized networks"
     jacobian_bound: float
+    made_from: tuple[object, ...] | None = None
 
     def __init__(
         self,
@@ -168,6 +170,14 @@ class LinearizedModel(FlatModel):
             "l2": self.l2,
             "bound": self.jacobian_bound,
             "origin": origin,
+        }
+
+    def _architecture(self) -> dict[str, object]:
+        computed = self.point, self.jacobian_bound, self._public
+        return {
+            "network": self.network,
+            "linearization": (self.origin, self.made_from or computed),
+            "jacobian_bound": None,
         }
 
     @property

@@ -137,6 +137,12 @@ class CustomLoss:
                 self.reduction = reduction
 
     @property
+    def given(self) -> Loss:
+        """The user's loss, with its own reduction."""
+        loss = (self._reduced or self)._loss
+        return loss.loss if isinstance(loss, _FloatTargetLoss) else loss
+
+    @property
     def holders(self) -> object:
         """What may hold its constants: the loss module, or a partial's arguments."""
         loss = self._loss

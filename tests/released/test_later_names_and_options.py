@@ -119,11 +119,18 @@ def test_a_user_s_dataset_called_table_gets_none_of_our_options(tmp_path):
 
 
 @pytest.mark.long
-def test_a_benchmark_keeps_the_names_that_it_gave_to_objects(tmp_path):
+@pytest.mark.parametrize("as_sweep", [False, True])
+def test_a_folder_keeps_the_names_that_it_gave_to_objects(as_sweep, tmp_path):
     def spread(view):
         return view.state.params.std(dim=1)
 
-    def finished_cases():
+    def sweep():
+        base = {"data": DATA, "forget": REQUEST, "unlearning": TrainOn()}
+        base["evaluation"] = {"metrics": [spread]}
+        base["topology"] = {"use": "ring", "n": 3}
+        dfl.run_sweep(dfl.Sweep(base=base, axes={"training.rounds": [3]}), tmp_path)
+
+    def benchmark():
         dfl.benchmark(
             "ring",
             DATA,
@@ -136,6 +143,9 @@ def test_a_benchmark_keeps_the_names_that_it_gave_to_objects(tmp_path):
             folder=tmp_path,
             jobs=1,
         )
+
+    def finished_cases():
+        (sweep if as_sweep else benchmark)()
         return {x: x.stat().st_mtime_ns for x in tmp_path.glob("*/*/case.json")}
 
     before = finished_cases()

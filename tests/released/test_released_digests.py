@@ -11,7 +11,7 @@ import dfl_unlearn
 from dfl_unlearn.experiment.sweeps import case_input_digests
 from dfl_unlearn.models.modules import pretraining_assumptions
 from dfl_unlearn.unlearning.contracts import baselines
-from tests.released.user_objects import PROGRAM, objects
+from tests.released.user_objects import MODELS, PROGRAM, objects
 
 RECORDED = json.loads(Path(__file__).with_name("digests.json").read_text())
 
@@ -48,6 +48,14 @@ def with_a_field(kind):
 
 def test_an_unchanged_program_keeps_its_digests(outdated):
     assert outdated() == set()
+
+
+def test_our_models_keep_their_digests_when_they_gain_an_attribute(
+    outdated, monkeypatch
+):
+    monkeypatch.setattr(dfl_unlearn.FlatModel, "derived", None, raising=False)
+    assert outdated(f"{MODELS}for x in OBJECTS.values(): x.derived = 3") == set()
+    assert outdated(MODELS.replace("factor=2", "factor=3")) == {"own"}
 
 
 def test_a_new_field_counts_only_where_the_program_sets_it(outdated, monkeypatch):

@@ -61,6 +61,61 @@ OBJECTS = {
 }
 """
 
+# Models that are built from our own classes. Their weights are stated, since releases
+# hashed the bits of drawn ones; ``DRAWN`` has them as we draw them.
+MODELS = """
+import torch
+from torch import nn
+
+import dfl_unlearn as dfl
+from dfl_unlearn.graph.datasets import load_graph
+from dfl_unlearn.graph.partition import partition_graph, peers_of
+
+def built(name, shape=(4,), classes=3, **options):
+    return dfl.zoo.build(name, input_shape=shape, num_classes=classes, **options)
+
+def wrapped(loss, *layers):
+    return dfl.FlatModel.from_module(nn.Sequential(*layers), loss, start="fresh")
+
+class Gain(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.gain = nn.Parameter(torch.full((3,), 1.5))
+
+class Own(dfl.FlatModel):
+    def __init__(self, factor):
+        super().__init__(nn.Linear(2, 3), "cross-entropy")
+        self._factor = factor
+
+DRAWN = {
+    "smooth": built("mlp", hidden=(5,), smooth=True),
+    "resnet": built("resnet8", (3, 8, 8)),
+    "huber": built("huber-network", classes=2, width=6),
+    "ridge": built("ridge-head"),
+    "tokens": wrapped(nn.SmoothL1Loss(beta=0.75), nn.Embedding(7, 2), nn.GRU(2, 1)),
+    "gain": wrapped("cross-entropy", nn.Linear(2, 3), nn.LayerNorm(3), Gain()),
+    "own": Own(factor=2),
+    "gat": peers_of(partition_graph(load_graph("karate"), peers=1), "gat")[1],
+}
+OBJECTS = {k: x.starting_from(torch.ones(x.size)) for k, x in DRAWN.items()}
+OBJECTS["linearized"] = dfl.linearized(OBJECTS["smooth"], l2=0.5)
+DRAWN["linearized"] = dfl.linearized(DRAWN["smooth"], l2=0.5, seed=4)
+"""
+
+
+LANGUAGE = """
+import torch
+
+from dfl_unlearn.language.models import LanguageModel, LoraModel
+from dfl_unlearn.language.tiny import TinySpec, authors, untrained
+
+tiny = untrained(authors(2), TinySpec(width=8, layers=1))
+parts = tiny.network(torch.arange(tiny.size) % 7 / 8), tiny.encoder, tiny.texts
+OBJECTS = {"language model": LanguageModel(*parts)}
+for kind in ("factor", "freeze_a", "residual"):
+    OBJECTS[kind] = LoraModel(*parts, rank=2, aggregation=kind)
+"""
+
 
 def objects(program=PROGRAM):
     scope = {"__name__": "__main__"}
@@ -68,7 +123,18 @@ def objects(program=PROGRAM):
     return scope["OBJECTS"]
 
 
+def identities():
+    """Return each object's digest, and the name by which a sweep calls a model."""
+    from dfl_unlearn import FlatModel, Sweep
+    from dfl_unlearn.experiment.sweeps.case_input_digests import input_digests
+
+    given = objects() | objects(f"{MODELS}OBJECTS = DRAWN") | objects(LANGUAGE)
+    models = [each for each in given.values() if isinstance(each, FlatModel)]
+    names = Sweep(base={}, axes={"model": models}).axes
+    return input_digests({"case": given})["case"] | names
+
+
 if __name__ == "__main__":
     from dfl_unlearn.experiment.sweeps.case_input_digests import input_digests
 
-    json.dump(input_digests({"case": objects()})["case"], sys.stdout)
+    json.dump(input_digests({"case": objects() | objects(MODELS)})["case"], sys.stdout)

@@ -23,7 +23,6 @@ from dfl_unlearn.experiment import (
 )
 from dfl_unlearn.experiment.in_memory_inputs import OBJECT, holding, object_key
 from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
-from dfl_unlearn.experiment.sweeps.case_input_digests import reclaim_names
 from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables
 from dfl_unlearn.experiment.sweeps.plan import Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import (
@@ -178,9 +177,6 @@ def benchmark(
     """
     validate.of_type(bool, noise_floor=noise_floor)
     named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
-    if folder is not None:
-        listed = protocols if isinstance(protocols, list | tuple) else [protocols]
-        reclaim_names(Path(folder), [*listed, *named])
     if noise_floor:
         protocols = [*listed_protocols(protocols), NOISE_FLOOR_PROTOCOL]
     tables = ObjectTables({})

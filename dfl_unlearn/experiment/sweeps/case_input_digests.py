@@ -9,7 +9,7 @@ import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from typing import Any
 
@@ -27,21 +27,26 @@ from dfl_unlearn.experiment import Experiment, to_config
 from dfl_unlearn.experiment.in_memory_inputs import object_key, object_keys
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase
-from dfl_unlearn.experiment.sweeps.released_digests import VERSIONS, ReleasedDigester
+from dfl_unlearn.experiment.sweeps.released_digests import (
+    VERSIONS,
+    ReleasedDigester,
+    StructureDigester,
+)
 from dfl_unlearn.experiment.sweeps.user_code_digest import MakeDigester, source_digest
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.initialization import reset_parameters
 from dfl_unlearn.registry import ADDED_NAMES, is_ours
 from dfl_unlearn.reporting.results.sweep_cases import CASES, PLAN, read_sweep_plan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.folder.cross_platform_tolerance import relative_distance
 from dfl_unlearn.simulation.folder.model_manifest import START
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
-from dfl_unlearn.unlearning.contracts import baselines, protocols
-from dfl_unlearn.unlearning.protocol_registration import registered_name
 
 _log = logging.getLogger(__name__)
 
 OUTDATED = "outdated"
+_FIRST_ROUND = "record/round-000000.safetensors"
+_ROUNDING = 1e-6  # relative distance of the same draw on two processors
 Inputs = Mapping[str, Mapping[str, Any]]
 """Case name -> key -> an object, or its digest."""
 
@@ -69,9 +74,12 @@ def input_digests(inputs: Inputs, root: Path | None = None) -> Inputs:
     """
     distinct = {key: held for case in inputs.values() for key, held in case.items()}
     digests = {key: _digest(held) for key, held in distinct.items()}
-    for key, stored in _recorded_digests(root, distinct).items() if root else ():
-        if stored != digests[key] and stored in _released_digests(distinct[key]):
-            digests[key] = stored
+    if root is not None:
+        for key, stored in _recorded_digests(root, distinct).items():
+            held = distinct[key]
+            released = _released_digests(held, _stored_draws(root, key, held))
+            if stored != digests[key] and stored in released:
+                digests[key] = stored
     return {name: {key: digests[key] for key in case} for name, case in inputs.items()}
 
 
@@ -156,18 +164,6 @@ def with_original_order(root: Path, objects: Mapping[str, Any]) -> dict[str, Any
     return restored
 
 
-def reclaim_names(root: Path, given: Iterable[object]) -> None:
-    """Free the names that a folder gave a user's objects, and that are now built in."""
-    recorded = {key for case in _stored_digests(root).values() for key in case}
-    for entry in given:
-        name = registered_name(entry)
-        for kind, registry in REGISTRIES.items():
-            if object_key(kind, name) in recorded and not is_ours(entry):
-                registry.vacate(name)
-                if registry is protocols:
-                    baselines.vacate(name)
-
-
 def _recorded_digests(root: Path, objects: Mapping[str, Any]) -> dict[str, str]:
     """Return the digests that a folder has for the objects' keys."""
     cases = _stored_digests(root).values() if objects else ()
@@ -179,14 +175,36 @@ def _all_digests(held: object) -> Iterator[str]:
     yield from _released_digests(held)
 
 
-def _released_digests(held: object) -> Iterator[str]:
-    """Yield what earlier versions may have recorded for an object, newest first."""
-    for frozen, version in product((True, False), VERSIONS):
-        digester = partial(ReleasedDigester, version=version, frozen_notes=frozen)
-        if version == "0.2.0" and isinstance(held, PeerData):
-            yield _digest(_as_in_0_2(held), digester)
-        else:
-            yield _digest(held, digester)
+def _released_digests(held: object, draws: Iterable[Tensor] = ()) -> Iterator[str]:
+    """Yield what earlier versions may have recorded for an object, newest first.
+
+    They hashed a model's initial weights; ``draws`` are those of other processors.
+    """
+    for start in chain([None], draws):
+        yield _digest(held, StructureDigester, start)
+        earlier = held.without_stored_start() if isinstance(held, FlatModel) else held
+        for frozen, version in product((True, False), VERSIONS):
+            digester = partial(ReleasedDigester, version=version, frozen_notes=frozen)
+            if version == "0.2.0" and isinstance(held, PeerData):
+                yield _digest(_as_in_0_2(held), digester)
+            else:
+                yield _digest(earlier, digester, start)
+
+
+def _stored_draws(root: Path, key: str, model: object) -> Iterator[Tensor]:
+    """Yield a case's initial weights, if they are our draw up to rounding."""
+    if not isinstance(model, FlatModel):
+        return
+    drawn = model.init(RngTree(0))
+    if model.start is not None and torch.equal(drawn, model.start):
+        return
+    for name, inputs in _stored_digests(root).items():
+        folder = RunFolder(root / CASES / name)
+        if key in inputs and folder.path(_FIRST_ROUND).is_file():
+            stored = folder.read_tensors(_FIRST_ROUND)["params"][0].to(drawn)
+            if relative_distance(stored, drawn) <= _ROUNDING:
+                yield stored
+                return
 
 
 def _as_in_0_2(data: PeerData) -> PeerData:
@@ -205,14 +223,18 @@ def _as_in_0_2(data: PeerData) -> PeerData:
     return replace(data, recipe=recipe)
 
 
-def _digest(held: object, digester: MakeDigester | None = None) -> str:
+def _digest(
+    held: object, digester: MakeDigester | None = None, start: Tensor | None = None
+) -> str:
     digest = partial(source_digest, digester=digester)
     if isinstance(held, nn.Module):
         return f"{digest(held, weights=False)}/{digest(held)}"
-    if isinstance(held, FlatModel):  # its module's own weights may be unused
-        start = held.init if digester else held.initial
-        return digest((digest(held, weights=False), start(RngTree(0))))
-    return digest(held)
+    if not isinstance(held, FlatModel):
+        return digest(held)
+    model = digest(held, weights=False)  # its module's own weights may be unused
+    if digester is None:
+        return model
+    return digest((model, held.initial(RngTree(0)) if start is None else start))
 
 
 def _stored_digests(root: Path) -> Inputs:

@@ -218,7 +218,8 @@ def _changed_settings(value: Any) -> dict[str, Any]:
 
 def _display_name(held: Any) -> str:
     if isinstance(held, FlatModel):
-        held = (held.recipe or {}).get("use") or next(held.modules())[1]
+        recipe = held.recipe or {}
+        held = recipe.get("use") or held.name_in_sweeps or next(held.modules())[1]
     if isinstance(held, nn.Module):
         return type(held).__name__
     name = held if isinstance(held, str) else getattr(held, "name", "")

@@ -24,6 +24,10 @@ from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs, inputs_of
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
+from dfl_unlearn.experiment.sweeps.released_names import (
+    with_recorded_methods,
+    with_recorded_names,
+)
 from dfl_unlearn.reporting.results.sweep_cases import (
     CASES,
     PLAN_FORMAT,
@@ -44,12 +48,14 @@ _RESOLVED = {each.name for each in fields(Experiment)} - {"events"}
 
 
 def with_folder_version_defaults(root: Path, sweep: Sweep) -> Sweep:
-    """Give omitted settings the defaults of the version that created the folder."""
+    """Give a sweep the defaults and names of the version that created the folder."""
     if not (root / PLAN).is_file():
         return sweep
     plan = read_sweep_plan(root)
     earlier = bool(plan.get("earlier_defaults", True))
-    return replace(sweep, earlier_defaults=earlier, release=_release_of(root, plan))
+    sweep = replace(sweep, earlier_defaults=earlier, release=_release_of(root, plan))
+    sweep = with_recorded_names(sweep, plan)
+    return with_recorded_methods(sweep, plan, algorithms_of_sweep(root))
 
 
 def algorithms_of_sweep(root: Path) -> int:

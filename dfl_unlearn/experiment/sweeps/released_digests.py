@@ -1,21 +1,25 @@
-"""The digests that versions 0.2.0 to 0.4.0 recorded for a user's objects.
+"""The digests that versions 0.2.0 to 0.5.0 recorded for a user's objects.
 
-They covered every field of this package's classes, by position, and the notes of
-assumptions. ``released_classes.json`` holds both as they were, so that later fields and
-wordings do not change these digests.
+They covered the attributes and class names of this package's models. Up to 0.4.0, they
+also covered every field of its classes, by position, and the notes of assumptions.
+``released_classes.json`` holds these as they were, so that later attributes, names,
+fields and wordings do not change the digests.
 """
 
 import copy
 import json
-from collections.abc import Iterator
-from dataclasses import dataclass, fields, is_dataclass
-from functools import cache
+from collections.abc import Iterator, Mapping
+from dataclasses import Field, dataclass, fields, is_dataclass
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
+
+from torch import nn
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.stated_options import written_members
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.experiment.sweeps.given_parts import our_attributes
 from dfl_unlearn.experiment.sweeps.user_code_digest import (
     Digester,
     data_identifiers,
@@ -24,12 +28,63 @@ from dfl_unlearn.experiment.sweeps.user_code_digest import (
     source_positions,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.output_to_logits import FIRST
+from dfl_unlearn.models.modules.running_statistics import WITHOUT_BUFFERS
 from dfl_unlearn.registry import is_ours
 
 VERSIONS = ("0.4.0", "0.3.0", "0.2.0")
+_CACHES = {  # what this package's models and losses derive from their other attributes
+    *("_tried", "_moved", "_way", "_reduced"),
+    *("coupling", "one_at_a_time", "needs_pairs", "least_batch"),
+    *("column", "column_targets"),
+}
 
 
-class ReleasedDigester(Digester):
+class StructureDigester(Digester):
+    """Hashes as version 0.5.0 did; a later attribute counts if a user gave it."""
+
+    _version = "0.5.0"
+
+    def is_stated(self, value: Any, field: Field[Any]) -> bool:
+        """Leave out whether a graph request states its owner."""
+        return field.name != "any_owner" and super().is_stated(value, field)
+
+    def is_unset(self, model: FlatModel, name: str) -> bool:
+        """Return whether an attribute has the value of its class, or else None."""
+        return self._equal(vars(model)[name], getattr(type(model), name, None))
+
+    def _name(self, entry: Any) -> str:
+        name: str = entry.__qualname__
+        renamed = _released()["renamed"].get(name, {}) if is_ours(entry) else {}
+        return str(renamed.get(self._version, name))
+
+    def _object_parts(self, value: Any) -> Iterator[object]:
+        return self._instance_parts(value)
+
+    def _attribute_parts(self, value: Any) -> Iterator[object]:
+        ours = is_ours(type(value))
+        skipped = our_attributes(type(value))
+        skipped -= set(_released()["model attributes"].split())
+        skipped -= set(_released()["model attributes of 0.5.0"].split())
+        if isinstance(value, nn.Module):
+            skipped |= {"training", FIRST, WITHOUT_BUFFERS}
+        if isinstance(value, FlatModel):
+            yield from (value.condition, value.start is None)
+            skipped -= {k for k, x in value.identity().items() if x is not None}
+            skipped |= set() if self._weights else {"start"}
+            if ours:
+                skipped |= {name for name in vars(value) if self.is_unset(value, name)}
+        if ours or isinstance(value, FlatModel):
+            skipped |= _CACHES
+        for name, held in vars(value).items():
+            cached = isinstance(getattr(type(value), name, None), cached_property)
+            if "hooks" in name and isinstance(held, Mapping):  # keyed by a counter
+                yield list(held.values())
+            elif name not in skipped and not cached:
+                yield from (name, held)
+
+
+class ReleasedDigester(StructureDigester):
     """Hashes as one of ``VERSIONS`` did.
 
     A later field counts if it is set, so a changed program never gets the old digest.
@@ -71,6 +126,10 @@ class ReleasedDigester(Digester):
 
     def is_unset(self, model: FlatModel, name: str) -> bool:
         """Return whether an attribute is a later one, and has its default."""
+        if model.reads_texts and name in ("rows_at_a_time", "keeps_start"):
+            return True
+        if (name, self._version) == ("_moved_buffers", "0.2.0"):
+            return True
         is_later = name not in _released()["model attributes"].split()
         return is_later and super().is_unset(model, name)
 

@@ -8,6 +8,7 @@ counts by name only. Files that the code reads are not covered.
 A release must not change a digest. This package's fields therefore count by name, and
 only where they differ from their defaults; its prose does not count. Neither does a
 field with ``metadata={"derived": True}``, which says nothing that the others do not.
+Nor do our private names, or what our models and layers derive; see ``given_parts``.
 """
 
 import dis
@@ -31,22 +32,20 @@ from torch.nn.parameter import is_lazy
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.settings_serialization import field_default
-from dfl_unlearn._core.stated_options import written_members
+from dfl_unlearn._core.stated_options import is_bare, written_members
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import find
+from dfl_unlearn.experiment.sweeps.given_parts import (
+    given_attributes,
+    is_private,
+    model_parts,
+)
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.output_to_logits import FIRST
-from dfl_unlearn.models.modules.running_statistics import WITHOUT_BUFFERS
 from dfl_unlearn.registry import is_ours
 from dfl_unlearn.topology.graph import Topology
 
 _INSTALLED = {"site-packages", "dist-packages"}
 _MUTATORS = {"append", "extend", "add", "update", "setdefault", "pop", "clear"}
-_CACHES = {  # what this package's models and losses derive from their other attributes
-    *("_tried", "_moved", "_way", "_reduced"),
-    *("coupling", "one_at_a_time", "needs_pairs", "least_batch"),
-    *("column", "column_targets"),
-}
 _PROSE = {"note", "notes", "credit"}
 _NO_EFFECT = {  # on a measured value, beyond what ``data_identifiers`` yields
     "MetricInfo": {"direction"},
@@ -143,10 +142,6 @@ class Digester:
         held = getattr(value, field.name, None)
         return not self._equal(held, field_default(field))
 
-    def is_unset(self, model: FlatModel, name: str) -> bool:
-        """Return whether an attribute has the value of its class, or else None."""
-        return self._equal(vars(model)[name], getattr(type(model), name, None))
-
     def members(self, kind: type) -> dict[str, Any]:
         """Return a user's class members; its own fields replace generated methods."""
         members = {
@@ -199,7 +194,22 @@ class Digester:
         elif isinstance(value, property | cached_property):
             yield value.fget if isinstance(value, property) else value.func
         else:
+            yield from self._object_parts(value)
+
+    def _object_parts(self, value: Any) -> Iterator[object]:
+        if isinstance(value, FlatModel):
+            for tensor in value.uncounted_weights():
+                self._known[id(tensor)] = (
+                    tensor,
+                    f"{tensor.dtype} {tuple(tensor.shape)}",
+                )
+            yield model_parts(value)
+        elif isinstance(value, PeerData) and is_ours(value):
+            yield _DataDigester(self._package, self._weights).digest(value)
+        else:
             yield from self._instance_parts(value)
+            if is_bare(value):
+                yield "stands for its name"
 
     def _array_parts(self, value: Any) -> Iterator[object]:
         if isinstance(value, Tensor):
@@ -235,27 +245,16 @@ class Digester:
             yield text
 
     def _attribute_parts(self, value: Any) -> Iterator[object]:
-        ours = is_ours(type(value))
-        skipped = set(_CACHES if ours or isinstance(value, FlatModel) else ())
-        skipped |= (
-            {"training", FIRST, WITHOUT_BUFFERS}
-            if isinstance(value, nn.Module)
-            else set()
-        )
-        if isinstance(value, FlatModel):
-            yield from (value.condition, value.start is None)
-            skipped |= set() if self._weights else {"start"}
-            if ours:
-                skipped |= {name for name in vars(value) if self.is_unset(value, name)}
-        for name, held in vars(value).items():
-            cached = isinstance(getattr(type(value), name, None), cached_property)
-            if "hooks" in name and isinstance(held, Mapping):  # keyed by a counter
-                yield list(held.values())
-            elif name not in skipped and not cached:
+        for name, held in given_attributes(value).items():
+            if not isinstance(getattr(type(value), name, None), cached_property):
                 yield from (name, held)
 
+    def _name(self, entry: Any) -> str:
+        """Return the name by which a class or a function counts."""
+        return "" if is_private(entry) else str(entry.__qualname__)
+
     def _class_parts(self, kind: type) -> Iterator[object]:
-        yield kind.__qualname__
+        yield self._name(kind)
         if not self._is_user_code(kind.__module__):
             return
         yield kind.__bases__
@@ -266,7 +265,7 @@ class Digester:
 
     def _function_parts(self, function: FunctionType) -> Iterator[object]:
         known = vars(function)
-        yield from (function.__qualname__, known.get("__wrapped__"), known.get("info"))
+        yield from (self._name(function), known.get("__wrapped__"), known.get("info"))
         if not self._is_user_code(function.__globals__.get("__name__")):
             return
         yield from (function.__defaults__, function.__kwdefaults__)
@@ -310,6 +309,14 @@ class Digester:
                 whole = file.name == "__init__.py"
                 for each in sorted(file.parent.rglob("*.py")) if whole else [file]:
                     yield each.read_bytes()
+
+
+class _DataDigester(Digester):
+    """Hashes ``PeerData`` by its fields, whichever classes of ours hold them."""
+
+    def _object_parts(self, value: Any) -> Iterator[object]:
+        is_record = is_ours(value) and is_dataclass(value)
+        return self.field_parts(value) if is_record else super()._object_parts(value)
 
 
 MakeDigester = Callable[[str, bool], Digester]

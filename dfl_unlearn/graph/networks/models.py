@@ -215,6 +215,7 @@ class GraphModel(ModelOnGraph):
     rows_at_a_time = _LARGEST  # every call computes all nodes
     cpu_only = "graph neural networks"
     contents = "graph"
+    name_in_sweeps = "GraphNet"
     editing = (
         "you can clear the nodes, edges and features that graph requests name, the "
         "nodes of a forgotten peer, and the labels of other forgotten samples; you can "
@@ -260,6 +261,14 @@ class GraphModel(ModelOnGraph):
     def convex(self) -> bool:
         """Whether the data term is convex."""
         return isinstance(self.backbone, Sgc) and not self.operators
+
+    def _architecture(self) -> dict[str, object]:
+        return {
+            "backbone": self.backbone,
+            "graphs": self.graphs,
+            "operators": self.operators,
+            "removed": self.removed,
+        }
 
     def on(self, *graphs: GraphData) -> "GraphModel":
         """Return the same GNN on other graphs, for the same parameters."""

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from dfl_unlearn.errors import InvalidArgumentError
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
-_WAS_SPARSE = "_was_sparse"
+WAS_SPARSE = "_was_sparse"
 _CHECKING: ContextVar[bool] = ContextVar("tokens", default=False)
 
 
@@ -27,7 +27,7 @@ def add_token_cast_hooks(module: nn.Module) -> None:
     """
     for layer in module.modules():
         if isinstance(layer, EMBEDDINGS) and layer.sparse:
-            layer.sparse, vars(layer)[_WAS_SPARSE] = False, True
+            layer.sparse, vars(layer)[WAS_SPARSE] = False, True
         # An adapter of peft looks the tokens up too, beside the layer that it wraps.
         inner = dict(layer.named_children()).get("base_layer", layer)
         if type(inner).forward in (nn.Embedding.forward, nn.EmbeddingBag.forward):
@@ -37,7 +37,7 @@ def add_token_cast_hooks(module: nn.Module) -> None:
 def restore_sparse_gradients(module: nn.Module) -> None:
     """Give the embeddings that had sparse gradients this setting again."""
     for layer in module.modules():
-        if vars(layer).pop(_WAS_SPARSE, False):
+        if vars(layer).pop(WAS_SPARSE, False):
             vars(layer)["sparse"] = True
 
 

@@ -22,7 +22,7 @@ Meaning = Literal["logit", "probability", "number", "target"]
 
 FIRST = "_logits_come_first"
 """The mark that ``accepting_first_output`` leaves on a module."""
-_SELECTED = "_selected_logits"
+SELECTED = "_selected_logits"
 
 _log = logging.getLogger(__name__)
 _TASK: ContextVar[tuple[object, int] | None] = ContextVar("task", default=None)
@@ -70,12 +70,12 @@ class SingleOutput:
 
 def select_logits(module: nn.Module, logits: int | str) -> None:
     """Make ``extract_logits`` take this element, key or attribute of the output."""
-    vars(module)[_SELECTED] = logits
+    vars(module)[SELECTED] = logits
 
 
 def has_selected_logits(module: nn.Module) -> bool:
     """Return whether ``select_logits`` was called."""
-    return _SELECTED in vars(module)
+    return SELECTED in vars(module)
 
 
 @contextmanager
@@ -131,7 +131,7 @@ def extract_logits(answer: Any, module: nn.Module) -> Tensor:
         parts = answer
     elif isinstance(answer, tuple | list):
         parts = dict(enumerate(answer))
-    choice = None if follows_earlier_rules(module) else vars(module).get(_SELECTED)
+    choice = None if follows_earlier_rules(module) else vars(module).get(SELECTED)
     if choice is None and FIRST in vars(module):
         choice = 0
     if isinstance(choice, int):

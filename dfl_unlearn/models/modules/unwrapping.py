@@ -86,6 +86,7 @@ def _remove_opacus_hooks(layer: nn.Module) -> None:
             vars(layer).pop(name, None)
 
 
+WEIGHT_RULES = "_weight_rules"
 Rules = dict[str, Callable[[nn.Module], Tensor]]
 """Name of a derived weight -> the function that computes it from its layer."""
 
@@ -121,14 +122,14 @@ def _derive_on_access(layer: nn.Module, rules: Rules) -> None:
     layer._load_state_dict_pre_hooks.clear()  # never used, and not serializable
     plain = parametrize.type_before_parametrizations(layer)
     layer.__class__ = _deriving_class(plain)
-    vars(layer)["_weight_rules"] = rules
+    vars(layer)[WEIGHT_RULES] = rules
 
 
 class _DerivedWeights(nn.Module):
     """Base of layers whose derived weights are computed and never stored."""
 
     def __getattr__(self, name: str) -> Any:
-        rule = vars(self).get("_weight_rules", {}).get(name)
+        rule = vars(self).get(WEIGHT_RULES, {}).get(name)
         return super().__getattr__(name) if rule is None else rule(self)
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
