@@ -70,7 +70,7 @@ def with_options(protocol: P, options: Mapping[str, Any]) -> P:
     """Return a validated copy with other fields; a subclass keeps its attributes."""
     if not options:
         return protocol
-    names = [each.name for each in fields(cast(Any, protocol))]
+    names = tuple(each.name for each in fields(cast(Any, protocol)))
     changed = copy.copy(protocol)
     for name, value in options.items():
         validate.one_of(names, chosen_options=name)

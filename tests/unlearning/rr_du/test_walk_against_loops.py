@@ -99,7 +99,7 @@ def visit_weights(run, walk):
     return 1 / (N * law)
 
 
-def direction(removal, walk, theta, peer, hop):
+def direction(removal, walk, theta, peer, hop, streams):
     rng = removal.run.rng
     stored = peer == OWNER
     scale = N * removal.after[stored].sum()
@@ -111,8 +111,12 @@ def direction(removal, walk, theta, peer, hop):
         return -scale * sum(clipped(g, CLIP) for g in forgotten) / stored.sum()
     rows = np.flatnonzero(stored & removal.keep)
     fraction = len(rows) / stored.sum() if walk.alignment == "corrected" else 1
-    rows = rng.numpy("method", who=peer, request="r0", round=hop).permutation(rows)
-    batch = rows[: removal.run.config.local.batch_size * walk.local_batches]
+    size = removal.run.config.local.batch_size * walk.local_batches
+    if walk is FITTED and size < len(rows):
+        batch = streams[peer].choice(rows, size, replace=False, shuffle=False)
+    else:
+        draws = rng.numpy("method", who=peer, request="r0", round=hop)
+        batch = draws.permutation(rows)[:size]
     mean = np.mean([SAMPLES.gradient(theta, row) for row in batch], axis=0)
     return clipped(scale * (fraction * mean + L2 * theta), walk.clip_norm)
 
@@ -160,13 +164,16 @@ def test_every_hop_is_that_of_the_loop(name):
     weights = visit_weights(run, walk)
     models = [start]
     directions = []
+    streams = [run.rng.numpy("method", who=peer, request="r0") for peer in range(N)]
     for hop, peer in enumerate(holders[1:].tolist(), 1):
         if peer == REQUESTER and coins[hop - 1, 0] >= (
             walk.restart_probability or 1 / N
         ):
             continue
         theta = models[-1]
-        directions.append(weights[peer] * direction(removal, walk, theta, peer, hop))
+        directions.append(
+            weights[peer] * direction(removal, walk, theta, peer, hop, streams)
+        )
         if peer == REQUESTER and walk.noise_enters == "step":
             next(noises)  # the ledger's entry for the direction, which has no noise
             theta = theta - walk.learning_rate * visit_std * next(noises)

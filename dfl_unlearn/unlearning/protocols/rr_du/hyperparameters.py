@@ -145,6 +145,8 @@ class RrDuFields(UnlearningProtocol):
     sampler: Sampler | None = None
     earlier_steps: tuple[str, ...] = ()
 
+    ball_in_every_run = False  # in runs of the first release, rr-du has no ball
+
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
         return {

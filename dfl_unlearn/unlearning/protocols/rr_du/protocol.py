@@ -147,7 +147,9 @@ class RrDu(RrDuFields, SupportAttributes):
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
         """Return the sampler, and the steps of an earlier release."""
-        return walk_planning.chosen_token_options(self, run, EARLIER_STEPS)
+        excluded = {"no_ball"} if self.ball_in_every_run else set()
+        possible = tuple(x for x in EARLIER_STEPS if x not in excluded)
+        return walk_planning.chosen_token_options(self, run, possible)
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
         """Return the parts of ``needs`` not required: all, if the ball is used."""
