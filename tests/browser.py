@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+NO_GPU = ["--disable-gpu", "--disable-software-rasterizer"]  # emulating one is slow
 NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 
 
@@ -43,7 +44,7 @@ def launched():
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as player:
-        browser = player.chromium.launch(executable_path=chromium())
+        browser = player.chromium.launch(executable_path=chromium(), args=NO_GPU)
         try:
             yield browser
         finally:

@@ -3,7 +3,8 @@
 import gc
 import os
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,8 @@ HERE = Path(__file__).parent
 PARTS = ("engine", "evaluation", "reporting", "unlearning")
 sys.path[:0] = [str(HERE), *(str(HERE / part) for part in PARTS)]
 
+pytest_plugins = ["small_defaults"]
+
 QUICK = set((HERE / "quick.txt").read_text().splitlines())
 QUICK_PATHS = tuple(line for line in QUICK if line.endswith(("/", ".py")))
 
@@ -34,6 +37,17 @@ WITH_FLOWER = {
     "test_without_app_guards",
 }
 
+WITH_FSYNC = {
+    "test_checkpoint",
+    "test_driver_kills",
+    "test_folder",
+    "test_ledger",
+    "test_network_file_systems",
+    "test_sweeps_power",
+    "test_weak_file_systems",
+    "test_weak_folders",
+}
+
 gc.set_threshold(20_000)  # collecting the tests makes many objects and little garbage
 
 settings.register_profile("untimed", deadline=None)  # tests never assert times
@@ -43,21 +57,28 @@ settings.load_profile("untimed")
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     """Derive the marks ``long``, ``slow``, ``alone`` and ``readme``."""
-    covered = defaultdict(set)
+    covered, cases = defaultdict(set), Counter()
     for item in items:
         if any(map(item.get_closest_marker, ("ray", "browser", "data"))):
             item.add_marker(pytest.mark.long)
         matrix = item.get_closest_marker("matrix")
         if matrix and hasattr(item, "callspec") and not item.get_closest_marker("slow"):
-            seen = covered[item.path, item.originalname]
+            function = item.path, item.originalname
+            seen = covered[function]
             values = parameter_values(item.callspec, matrix.kwargs.get("cover"))
-            if seen and values <= seen:
+            is_repetition = bool(seen) and values <= seen
+            if "every" in matrix.kwargs:
+                is_repetition = cases[function] % matrix.kwargs["every"] > 0
+            if is_repetition and item.callspec.id not in matrix.kwargs.get("also", ()):
                 item.add_marker(pytest.mark.slow)
+            cases[function] += 1
             seen |= values | {"ran"}
         if item.nodeid.startswith("tests/cluster/"):
             item.add_marker(pytest.mark.alone)
         if is_in_readme_command(item):
             item.add_marker(pytest.mark.readme)
+    # They run in a row, and at the start, from where no other worker takes tests.
+    items.sort(key=lambda item: "shared_ray" not in item.fixturenames)
 
 
 def is_in_readme_command(item):
@@ -104,6 +125,43 @@ def small_heap(request):
         yield
         gc.freeze()
     else:
+        yield
+
+
+SHARED_RAY, SOCKETS_BEFORE_RAY = ExitStack(), []
+
+
+@pytest.fixture
+def shared_ray():
+    """Three Ray workers for consecutive tests; gives the sockets that preceded them."""
+    import psutil
+
+    from dfl_unlearn.engine.ray.runtime import listening_sockets, ray_session
+
+    if not SOCKETS_BEFORE_RAY:
+        sockets = listening_sockets(psutil.Process())
+        SHARED_RAY.enter_context(ray_session(3))
+        SOCKETS_BEFORE_RAY.append(sockets)
+        SHARED_RAY.callback(SOCKETS_BEFORE_RAY.clear)
+    return SOCKETS_BEFORE_RAY[0]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(nextitem):
+    """End the shared Ray before a test that does not ask for it."""
+    try:
+        return (yield)
+    finally:
+        if nextitem is None or "shared_ray" not in nextitem.fixturenames:
+            SHARED_RAY.close()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def no_waiting_for_the_disk(request):
+    """Skip ``fsync``, which matters only if the machine fails, unless it is tested."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.path.stem not in WITH_FSYNC:
+            patch.setattr(os, "fsync", lambda handle: None)
         yield
 
 

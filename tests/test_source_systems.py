@@ -1,5 +1,7 @@
 """Each of the nine source systems goes through the same calls."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -15,6 +17,9 @@ from dfl_unlearn import (
     write_report,
     zoo,
 )
+from dfl_unlearn.engine.training.defaults import converging
+
+pytestmark = pytest.mark.usefixtures("short_answers")
 
 
 def classifier(name):
@@ -58,8 +63,10 @@ SYSTEMS = {
 def test_a_system_is_compared_committed_reloaded_erased_and_reported(name, tmp_path):
     build, kind = SYSTEMS[name]
     data, model, request = build(kind)
-    folder, rounds = tmp_path / "run", 2 if build is language else 8
-    run = simulate("path", data, model, rounds=rounds, folder=folder)
+    folder = tmp_path / "run"
+    config = converging(data, model, rounds=2 if build is language else 8)
+    config = replace(config, local=replace(config.local, steps=2))
+    run = simulate("path", data, model, config, folder=folder)
 
     comparison = compare(run, request, [name, "retrain"])
     outcome = unlearn(run, request, name, folder=folder)
@@ -71,7 +78,7 @@ def test_a_system_is_compared_committed_reloaded_erased_and_reported(name, tmp_p
         outcome.label in write_report(comparison, tmp_path / "report.html").read_text()
     )
 
-    setting = {"request": request, "rounds": rounds, "seeds": [0], "progress": False}
+    setting = {"request": request, "config": config, "seeds": [0], "progress": False}
     table = benchmark("path", data, model, protocols=[name], **setting)
     row = table.to_frame().set_index("method").loc[outcome.label]
     assert (row["runs"], row["reason"]) == (1, "")

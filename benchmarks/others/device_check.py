@@ -52,6 +52,8 @@ TRAININGS = {
 }
 SHORT = {
     "rr-du": {"hops": 8},
+    "fast-retrain": {"hops": 8},
+    "fine-tune": {"rounds": 2},
     "projected-ascent": {"steps": 3},
     "at-peer": {"method": "scrub"},
 }

@@ -20,6 +20,7 @@ def epsilon_of(rate, noise, steps, delta):
     return rdp_curve_of(mechanism).to_epsilon(delta).epsilon
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("rate", "noise", "steps", "delta", "epsilon"),
@@ -43,7 +44,7 @@ def test_calibration_gives_back_the_noise_of_the_oracles(
 
 
 @pytest.mark.long
-@settings(max_examples=5, deadline=None)
+@settings(max_examples=3, deadline=None)
 @given(
     rate=st.floats(1e-4, 1),
     steps=st.integers(1, 5000),

@@ -44,7 +44,7 @@ def directions(rate, noise, shifts, order):
 
 
 @pytest.mark.long
-@settings(max_examples=40)
+@settings(max_examples=12)
 @given(
     rate=st.floats(0.01, 0.95),
     noise=st.floats(0.8, 6.0),

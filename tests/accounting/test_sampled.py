@@ -84,6 +84,7 @@ def test_rdp_oracles_of_single_values(rate, noise, order, value):
     assert value * (1 - 1e-11) <= ours <= value * (1 + 2e-8)  # 1e-11: digits printed
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("rate", "noise", "times", "delta", "full", "order", "whole"),
@@ -142,6 +143,7 @@ def test_rdp_never_below_exact_in_five_hundred_cases():
     never_below(count=500, seed=2)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("rate", "noise", "order"), [(0.01, 1.0, 2.5), (0.3, 0.5, 7.3), (1e-6, 20.0, 1.1)]

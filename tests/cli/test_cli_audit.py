@@ -14,6 +14,8 @@ from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
+pytestmark = pytest.mark.usefixtures("one_figure")
+
 FILE = """
 name = "small"
 [topology]
@@ -21,6 +23,8 @@ use = "ring"
 n = 4
 [data]
 use = "gaussian-classes"
+per_class = 20
+dim = 3
 [training]
 rounds = 10
 [training.local]

@@ -40,6 +40,7 @@ def run(file, tmp_path, *words):
     return call("run", file, *words, "--runs", tmp_path, "--no-report", "--json")
 
 
+@pytest.mark.usefixtures("one_figure")
 @pytest.mark.long
 def test_a_finished_run_is_trained_further(file, tmp_path, capsys):
     assert run(file, tmp_path) == 0

@@ -48,6 +48,7 @@ def served(name, kind):
     return REQUESTS[kind]
 
 
+@pytest.mark.matrix
 @every_baseline
 @every_kind
 def test_a_baseline_keeps_the_contract_of_protocols(name, kind):
@@ -70,6 +71,7 @@ def test_a_baseline_keeps_the_contract_of_protocols(name, kind):
     assert again.certificate == outcome.certificate
 
 
+@pytest.mark.matrix
 @every_baseline
 @every_kind
 def test_a_claim_is_a_valid_certificate_of_this_request(name, kind):

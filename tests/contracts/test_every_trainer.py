@@ -24,7 +24,6 @@ from trainings import (
 
 from dfl_unlearn import ExecutionConfig, ForgetRequest, load_run, resume, unlearn
 from dfl_unlearn._core.crash_test_hook import FAULT
-from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import continue_training, retrain
 from dfl_unlearn.tracing.independent_trainings import retrain_replicas_from_scratch
@@ -76,6 +75,7 @@ def retrained(run):
     return unlearn(run, ForgetRequest.samples(peer=OWNER, indices=[0, 1]), protocol)
 
 
+@pytest.mark.matrix(every=2)
 @every_case
 def test_training_again_costs_the_messages_and_the_time_of_training(case):
     run = trained(case)
@@ -93,6 +93,7 @@ def test_training_again_costs_the_messages_and_the_time_of_training(case):
         assert outcome.cost.simulated_seconds == pytest.approx(took, rel=1e-9)
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize("case", TRAINERS | MIXED)
 def test_lost_messages_are_paid_for_and_logged_as_lost(case):
     config = under(case, FAULTS["message-loss"])
@@ -106,6 +107,7 @@ def test_lost_messages_are_paid_for_and_logged_as_lost(case):
 
 # For every change: each fault under d-sgd, which refuses none, and each trainer under
 # lost messages and under churn.
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     ("case", "fault"),
     [
@@ -133,12 +135,6 @@ def test_a_fault_is_refused_or_met_alike_by_a_run_in_two_parts(case, fault):
         assert not run.state.params.equal(trained(case).state.params)
 
 
-@pytest.fixture(scope="module")
-def session():
-    with ray_session(3) as running:
-        yield running
-
-
 def on_ray(case, workers):
     execution = ExecutionConfig(engine="ray", workers=workers, checkpoint_every=2)
     run, whole = train(case, execution=execution), trained(case)
@@ -152,7 +148,7 @@ def on_ray(case, workers):
     "case",
     [pytest.param(c, marks=() if c in TRAINERS else pytest.mark.slow) for c in CASES],
 )
-def test_workers_change_no_bit(case, session):
+def test_workers_change_no_bit(case, shared_ray):
     for workers in (2, 3) if case in TRAINERS else (3,):
         on_ray(case, workers)
 
@@ -167,7 +163,7 @@ KILLED = [
 @pytest.mark.matrix(cover=())
 @pytest.mark.ray
 @pytest.mark.parametrize("case", KILLED)
-def test_a_killed_worker_changes_no_bit(case, session, monkeypatch):
+def test_a_killed_worker_changes_no_bit(case, shared_ray, monkeypatch):
     monkeypatch.setenv(FAULT, "worker:4:after-compute:0")
     done = on_ray(case, 2)
     assert CASES[case].trainer.form == "events" or done["rebuilt"]

@@ -16,7 +16,7 @@ from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.flower import serve
 from dfl_unlearn.unlearning.contracts import unlearners
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("short_walks")]
 
 ALLOWED = {
     # It measures the distance to the retained minimum, and nothing follows its release.

@@ -13,6 +13,8 @@ from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.single_model.interface import methods, takes_rows
 from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
 
+pytestmark = pytest.mark.usefixtures("short_graph_training")
+
 SMALL = {
     "graph-eraser": {
         "shards": 2,
@@ -20,6 +22,7 @@ SMALL = {
         "recipe": TrainingRecipe(epochs=4, batch_size=None),
     },
     "gnn-delete": {"epochs": 5},
+    "sisa": {"recipe": TrainingRecipe(epochs=4)},
 }
 """What is enough on a graph of 34 nodes."""
 

@@ -26,6 +26,8 @@ from dfl_unlearn.graph.training import train
 from dfl_unlearn.unlearning.methods.retrain import Retrain
 from dfl_unlearn.unlearning.single_model.interface import Budget, methods, uses_of
 
+pytestmark = pytest.mark.usefixtures("short_graph_training")
+
 GONE = 5
 """The node whose data the worlds differ in; it is trained on."""
 

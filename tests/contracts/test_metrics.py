@@ -30,6 +30,8 @@ from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 
+pytestmark = pytest.mark.usefixtures("few_shadows", "short_answers")
+
 every_metric = pytest.mark.parametrize("name", metrics.names())
 
 
@@ -52,7 +54,7 @@ def language_outcome():
     sys.path.append(str(Path(__file__).parents[1] / "language"))
     from small_language import text_peers
 
-    run = simulate("path", *text_peers(), rounds=1)
+    run = simulate("path", *text_peers(), SimulationConfig(rounds=1))
     return unlearn(run, ForgetRequest.samples(0, [0, 1]), "fine-tune", reference=True)
 
 

@@ -18,6 +18,8 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
+pytestmark = pytest.mark.usefixtures("short_walks")
+
 PLAIN = NewtonFisher(recovery_rounds=0)
 OTHERS = {
     "another epsilon": replace(PLAIN, epsilon=0.5),

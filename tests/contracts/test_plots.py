@@ -39,6 +39,7 @@ def contents(view):
     return [array.copy() for array in arrays]
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("view_name", VIEWS)
 @pytest.mark.parametrize("name", plots.names())

@@ -67,6 +67,8 @@ def test_a_protocol_gives_a_finite_state_of_the_same_shape(name, kind, run):
     assert outcome.protocol_name == name
 
 
+@pytest.mark.matrix
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @every_protocol
 @every_kind
@@ -131,6 +133,8 @@ def test_a_claim_is_a_valid_certificate_of_this_request(name, kind, run):
         assert getattr(protocols.get(name), "claim", None) == certificate.status
 
 
+@pytest.mark.matrix
+@pytest.mark.usefixtures("short_walks")
 @every_protocol
 @every_kind
 def test_messages_run_along_edges_only(name, kind, run):
@@ -141,6 +145,8 @@ def test_messages_run_along_edges_only(name, kind, run):
         assert message.nbytes > 0
 
 
+@pytest.mark.matrix
+@pytest.mark.usefixtures("short_walks")
 @every_protocol
 @every_kind
 def test_an_outcome_goes_on_without_the_data(name, kind, run):

@@ -22,6 +22,9 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
 from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.single_model.interface import takes_rows, takes_texts
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
+
+pytestmark = pytest.mark.usefixtures("short_walks")
 
 # Fields without which an entry makes no claim, or another one than by its defaults.
 MORE = {
@@ -55,6 +58,9 @@ ENTRIES |= {
     and not takes_texts(methods.get(name))
     and getattr(methods.build(name), "claim", None)
 }
+ENTRIES["at-peer, sisa"] = AtPeer(
+    method=methods.build("sisa", recipe=TrainingRecipe(epochs=4))
+)
 
 worlds = st.fixed_dictionaries(
     {
@@ -139,6 +145,7 @@ def test_claims_hold_with_a_server_and_for_one_model(name, setting, network):
     assert same_but_for_noise(ENTRIES[name], setting, one, other | {"label": 1})
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("steps", STEPS)
 def test_summed_steps_are_exact_however_training_took_its_steps(steps):
@@ -147,6 +154,7 @@ def test_summed_steps_are_exact_however_training_took_its_steps(steps):
     assert same_but_for_noise(protocol, "usual", one, other | {"label": 1})
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("steps", STEPS)
 def test_rr_du_is_certified_however_training_took_its_steps(steps, monkeypatch):

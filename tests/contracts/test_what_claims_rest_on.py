@@ -37,6 +37,8 @@ from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.single_model.build_task import local_task
 from dfl_unlearn.unlearning.single_model.interface import untrained_params
 
+pytestmark = pytest.mark.usefixtures("short_walks")
+
 SURE = ("exact", "certified")
 every_entry = pytest.mark.parametrize("name", ENTRIES)
 

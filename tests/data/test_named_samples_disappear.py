@@ -186,6 +186,7 @@ def requests(case, data, rng):
         yield request, table.iloc[data.origin[request.mask(data)]]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("constructor", "partition"), COMBINATIONS)
 def test_exactly_the_named_samples_disappear(constructor, partition, seed, tmp_path):

@@ -72,6 +72,7 @@ def discarding(work, idle):
     return replace(work, idle=np.flatnonzero(idle))
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize(
     "local",

@@ -117,6 +117,7 @@ class Reader(nn.Module):
         return self.last(self.rows(x.reshape(-1, 2, 18))[0][:, -1])
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU, nn.RNN])
 def test_recurrent_layers_train_as_on_the_cpu(monkeypatch, data, kind):
     before, model = settings(), model_of(Reader(kind))

@@ -66,7 +66,7 @@ def assert_trains_alike(monkeypatch, network, data, model, config):
     return gpu
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize("training", TRAININGS)
 @pytest.mark.parametrize("kernel", ["stacked", "vmap"])
@@ -144,6 +144,7 @@ def watched(monkeypatch, data, rounds, **settings):
     return gpu
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("training", UNWAITED)
 def test_more_rounds_make_the_host_wait_no_more(monkeypatch, data, training):

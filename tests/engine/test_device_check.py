@@ -12,6 +12,15 @@ from stand_in_device import KIND, StandIn
 from dfl_unlearn.unlearning.contracts import unlearners
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+# Those that take the same steps for a linear model as for the CNN.
+ON_BOTH_MODELS = set(unlearners) - {
+    "certified-removal",
+    "langevin",
+    "newton-fisher",
+    "one-shot-newton",
+    "fast-retrain",
+    "rr-du",
+}
 
 pytestmark = pytest.mark.long
 
@@ -34,7 +43,7 @@ def command(monkeypatch, capsys):
 @pytest.mark.parametrize(
     "skipped",
     [
-        ("evaluation, all metrics", "fast-retrain, cnn"),
+        ("evaluation, all metrics", *(f"{name}, logistic" for name in ON_BOTH_MODELS)),
         pytest.param((), marks=pytest.mark.slow),
     ],
     ids=["quick cases", "all cases"],

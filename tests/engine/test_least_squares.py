@@ -118,6 +118,7 @@ def test_an_experiment_file_needs_only_the_names(tmp_path):
     assert outcome.state.params.equal(outcome.reference.state.params)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.data
 @pytest.mark.parametrize("model", ["head", "ridge-head"])
 def test_an_experiment_file_takes_a_head_on_mnist(model):

@@ -12,6 +12,7 @@ from stand_in_device import StandIn
 from torch import nn
 
 from dfl_unlearn import (
+    FineTune,
     FlatModel,
     ForgetRequest,
     NewtonFisher,
@@ -121,6 +122,7 @@ def test_curvature_is_computed_on_the_gpu_and_returned_to_the_host(monkeypatch, 
     torch.testing.assert_close(result, expected, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     "protocol", ["newton-fisher", "one-shot-newton", "fed-quit", "negated-update"]
 )
@@ -140,6 +142,7 @@ def own_loss(outputs, labels):
     return nn.functional.cross_entropy(outputs, labels, reduction="none") ** 2
 
 
+@pytest.mark.usefixtures("few_shadows")
 @pytest.mark.parametrize(
     ("loss", "names"),
     [
@@ -150,7 +153,7 @@ def own_loss(outputs, labels):
 )
 def test_metrics_run_on_the_gpu_and_equal_the_cpus(monkeypatch, loss, names):
     trained = simulate("ring", DATA, network(loss), CPU)
-    outcome = unlearn(trained, REQUEST, "fine-tune", reference=True)
+    outcome = unlearn(trained, REQUEST, FineTune(rounds=1), reference=True)
     moved = replace(outcome, run=trained.replaced(config=GPU))
     with Counting().as_gpu(monkeypatch) as gpu, gpu.doing_the_work():
         rows = evaluate(moved, [], optional=names).rows

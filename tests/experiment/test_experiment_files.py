@@ -363,6 +363,7 @@ def test_an_experiment_fills_its_folder(tmp_path):
     assert second.digest == run.digest
 
 
+@pytest.mark.usefixtures("one_figure")
 @pytest.mark.long
 def test_private_training_and_its_baseline_stand_in_a_file(tmp_path):
     text = GOOD.replace(

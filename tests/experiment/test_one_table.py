@@ -32,7 +32,6 @@ from dfl_unlearn.errors import (
     ProtocolCrashError,
     UnsupportedModelError,
 )
-from dfl_unlearn.evaluation import lira
 from dfl_unlearn.experiment import compare_protocols
 from dfl_unlearn.experiment.sweeps.objects_to_config import REGISTRIES
 from dfl_unlearn.registry import ADDED_NAMES
@@ -175,6 +174,7 @@ def test_protocols_are_names_tables_classes_or_instances(table_of):
     assert float(rows["scale-2"][1]) < 10 < float(rows["scale"][1])
 
 
+@pytest.mark.matrix
 @both
 @pytest.mark.parametrize(
     ("protocol", "setting"),
@@ -250,9 +250,10 @@ def test_a_command_prints_the_traceback_and_fails(command, tmp_path, capsys):
         assert list(table.loc[["retrain", "divides"], "runs"]) == [1, 0]
 
 
+@pytest.mark.matrix(cover=())
+@pytest.mark.usefixtures("few_shadows")
 @pytest.mark.parametrize("reference", [True, False])
-def test_no_metric_depends_on_the_order_of_the_protocols(reference, monkeypatch):
-    monkeypatch.setitem(lira.attack_network.__kwdefaults__, "shadows", 6)
+def test_no_metric_depends_on_the_order_of_the_protocols(reference):
     data, _ = backdoored(DATA, trigger=Trigger(size=2), target=0, fraction=0.5, peer=2)
     run = simulate("ring", data, "mlp", CONFIG)
     names = [name for name in metrics.names() if name != "cost-wall-seconds"]

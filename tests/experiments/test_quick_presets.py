@@ -28,6 +28,19 @@ SLOW = {
     "sweep_privacy",
     "sweep_topology",
     "unlearning_benchmark",
+    "audit_tight",
+    "epidemic_learning",
+    "graph_forgetting",
+    "graph_unlearning_verify",
+    "lm_reinfection",
+    "lm_tofu_tiny",
+    "one_shot",
+    "poisoned_peer",
+    "quickstart",
+    "random_conv",
+    "tune_forget_learning_rate",
+    "vlm_siu",
+    "walks",
 }
 ELSEWHERE = {"audit_grid"}  # a test of its own runs the preset
 LANGUAGE = pytest.mark.skipif(
@@ -38,9 +51,8 @@ LANGUAGE = pytest.mark.skipif(
 
 def marks(name):
     """Marks of a script's test."""
-    if name.startswith(("lm_", "vlm_")):
-        return LANGUAGE
-    return pytest.mark.slow if name in SLOW else ()
+    extras = [LANGUAGE] if name.startswith(("lm_", "vlm_")) else []
+    return [*extras, pytest.mark.slow] if name in SLOW else extras
 
 
 def run(name, folder, *arguments):

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.long
 CONFIG = settings(local=LocalSteps(epochs=1, batch_size=8))
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("config", [replace(CONFIG, rounds=100), settings()])
 def test_fedavg_is_the_engines_server_also_after_requests(config):
     theirs = serve(flwr.FedAvg(), DATA, MODEL, config)
@@ -56,6 +57,7 @@ def test_fedprox_descends_on_the_objective_of_its_paper(kind, more):
     )
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     ("name", "options"),
     [

@@ -69,6 +69,7 @@ def test_a_server_may_send_one_by_one_each_peer_its_own_order():
     assert network.again().rows[:, 0] == pytest.approx(PATH_OF_FOUR[1])
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     ("topology", "unequal", "rounds", "dtype", "tolerance"),
     [

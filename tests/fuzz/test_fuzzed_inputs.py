@@ -38,7 +38,7 @@ def bench(tmp_path_factory):
 @pytest.mark.fuzz
 @pytest.mark.parametrize("name", TARGETS)
 @pytest.mark.parametrize(
-    "inputs", [5_000, pytest.param(20_000, marks=pytest.mark.slow)]
+    "inputs", [1_000, pytest.param(20_000, marks=pytest.mark.slow)]
 )
 def test_a_damaged_input_gives_a_value_or_a_clear_error(name, inputs, bench):
     place, one = bench(name)

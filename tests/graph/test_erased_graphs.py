@@ -27,6 +27,8 @@ from tests.graph.people import (
     without,
 )
 
+pytestmark = pytest.mark.usefixtures("short_walks")
+
 REQUEST = ForgetRequest.graph(nodes=NAMES, by="name")
 BATCHES = replace(CONFIG, local=LocalSteps(batch_size=4, momentum=0.5))
 
@@ -41,6 +43,7 @@ def files(folder):
     }
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("backbone", [GCN, "sgc"])
 @pytest.mark.parametrize("protocol", ["retrain", "fast-retrain"])
@@ -74,6 +77,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("erased", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
 def test_changed_retained_contents_are_refused(change, erased, tmp_path):
@@ -87,6 +91,7 @@ def test_changed_retained_contents_are_refused(change, erased, tmp_path):
             reopen(tmp_path, **inputs(network))
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("erased", [False, True])
 def test_a_run_continues_after_its_nodes_were_deleted(erased, tmp_path):

@@ -33,6 +33,8 @@ from dfl_unlearn.graph.steps.objective_perturbation import HiddenGradient
 from dfl_unlearn.graph.steps.output_perturbation import Claim
 from dfl_unlearn.graph.training import train
 
+pytestmark = pytest.mark.usefixtures("short_graph_training")
+
 GRAPH = ForgetRequest.graph
 STRICT = Idea(release=Claim(cap=1e-9), most_steps=1)
 
@@ -81,6 +83,7 @@ def test_what_went_without_a_claim_is_paid_for_by_the_next_one():
     assert [entry.about for entry in then.ledger.entries] == [("r0", "r1"), ("r2",)]
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("refused", "then", "again"),

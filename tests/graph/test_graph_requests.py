@@ -87,6 +87,7 @@ def run():
     return network()
 
 
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.parametrize(
     ("protocol", "backbone", "exact"),
     [
@@ -179,6 +180,8 @@ def test_the_owner_reads_no_other_peers_nodes(run):
     torch.testing.assert_close(*results, rtol=0, atol=0)
 
 
+@pytest.mark.matrix(every=3)
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "second"),
@@ -219,6 +222,7 @@ def test_a_run_saved_after_a_request_keeps_its_graph(run, tmp_path):
     assert len(graph.edges) == len(run.model.graph.edges) - 2
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_benchmark_agrees_with_unlearn(run, kind):
@@ -238,6 +242,7 @@ def test_benchmark_agrees_with_unlearn(run, kind):
     assert f"{distance:.3g}" in str(result)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["nodes", "edges"])
 def test_table_and_report_show_the_verdicts(run, tmp_path, kind):

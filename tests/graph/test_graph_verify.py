@@ -104,6 +104,7 @@ def sparse_graph(edges, tests=range(8, 12)):
     return replace(graph, test=np.isin(np.arange(12), list(tests)))
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("case", LONELY)
 def test_nodes_whose_neighbours_have_no_other_edges_get_a_verdict(case, verifier):

@@ -39,6 +39,7 @@ def run():
     return trained(people())
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("kind", ["nodes", "edges", "subgraph", "features"])
 def test_retraining_is_a_new_run_on_the_graph_that_networkx_leaves(kind, seed):
@@ -201,6 +202,7 @@ def sgc_minimizer(network):
     return minimize(loss, np.zeros(15), jac="3-point", tol=1e-10).x
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("kind", ["nodes", "edges"])
 def test_newton_fisher_releases_the_minimizer_on_the_remaining_graph(kind):
     items = {kind: NAMES if kind == "nodes" else list(people().edges)[:20]}
@@ -233,6 +235,8 @@ def test_newton_fisher_claims_nothing_that_its_derivation_does_not_cover(run):
             unlearn(run, REQUEST, protocol)
 
 
+@pytest.mark.matrix(cover=())
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @pytest.mark.parametrize("protocol", ["newton-fisher", "fast-retrain"])
 def test_the_verifier_gives_its_references_the_same_solver(protocol):

@@ -149,6 +149,7 @@ def test_averaging_dilutes_an_adapter_as_foretold(aggregation):
         torch.testing.assert_close(a[1], b[0], rtol=0, atol=1e-5)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("aggregation", ["stack", "residual"])
 def test_peers_that_average_products_train_and_forget_as_others_do(aggregation):

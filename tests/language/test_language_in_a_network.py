@@ -63,6 +63,7 @@ def test_the_test_set_is_the_texts_of_no_peer():
     assert text_peers()[0].test.inputs.flatten().tolist() == [9, 10, 11]
 
 
+@pytest.mark.usefixtures("short_answers")
 @pytest.mark.parametrize(
     ("peers", "held_out"), [(text_peers, True), (picture_peers, False)]
 )
@@ -113,6 +114,7 @@ def test_facts_are_counted_at_the_owner_and_at_the_other_peers(monkeypatch):
     assert not frame.loc["retrain", list(expected)].any()
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     ("peers", "method"),
     [

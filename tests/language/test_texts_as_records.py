@@ -46,6 +46,7 @@ def changed(texts, k):
     return [*texts[:k], replace(texts[k], **change), *texts[k + 1 :]]
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize("shares", [[[4, 1], [0, 3, 2]], [[4, 1, 6], [0, 3, 2, 5, 7]]])
 def test_two_worlds_give_equal_folders_without_the_forgotten_lines(
     model, shares, tmp_path
@@ -77,6 +78,7 @@ def test_a_changed_retained_text_is_refused(model, tmp_path):
         run = commit_outcome(unlearn(run, ForgetRequest.records(name), "retrain"))
 
 
+@pytest.mark.matrix(cover=())
 def test_a_peer_joins_an_erased_run_with_appended_texts(model, tmp_path):
     given = inputs(model, model.texts[:6], [[4, 1], [0, 3, 2]])
     run = simulate("path", **given, config=CONFIG, folder=tmp_path)

@@ -86,6 +86,7 @@ def test_statistics_are_sent_and_returned_with_the_module():
     assert torch.allclose(module.eval()(inputs), ours, atol=1e-6)
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize("name", sorted(set(trainers) - {"dp-gossip", "least-squares"}))
 def test_every_trainer_moves_the_statistics_towards_those_of_the_data(name):
     try:
@@ -110,6 +111,7 @@ def test_a_resumed_run_has_the_same_digest(optimizer, tmp_path):
     assert statistics(opened).equal(statistics(resumed))
 
 
+@pytest.mark.usefixtures("shared_ray")
 @pytest.mark.ray
 def test_ray_workers_give_the_same_digest():
     loss = nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0]))
@@ -149,6 +151,8 @@ ENTRIES = {name: unlearners.build(name) for name in unlearners} | {
 }
 
 
+@pytest.mark.matrix
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:request .* weak")
 @pytest.mark.parametrize("name", ENTRIES)

@@ -84,6 +84,7 @@ def test_clipping_below_the_bound_costs_what_it_breaks():
     assert values(mlp, 1.0, clip_norm=0.5) == {"gradient_bound": 0.5}
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "count", "bias"),

@@ -132,6 +132,7 @@ def train(kernel, dtype, **local):
     return run.state.params.double()
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("local", [{}, {"momentum": 0.9}, {"clip_norm": 0.5}])

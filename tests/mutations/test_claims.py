@@ -3,11 +3,12 @@
 import pytest
 from mutations.claims import FAULTS
 
+pytestmark = pytest.mark.usefixtures("short_walks")
+
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
 def test_a_planted_fault_makes_its_test_fail(fault):
-    fault.test()
     with fault.plant(), pytest.raises(AssertionError):
         fault.test()
-    fault.test()  # the switch leaves nothing behind
+    fault.test()  # the right code passes, and the switch leaves nothing behind

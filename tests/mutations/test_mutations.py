@@ -47,10 +47,11 @@ AUDITED = {"noise / 20", "noise reused in two releases", "one stream for two pee
 )
 @pytest.mark.long
 def test_a_planted_bug_is_found(bug):
-    assert not bug.fires(0)
     with bug.plant():
         assert bug.fires(0)
-    assert not bug.fires(0)  # the switch leaves nothing behind
+    assert not bug.fires(
+        0
+    )  # the right code passes, and the switch leaves nothing behind
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ import runpy
 import shutil
 import tarfile
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -44,14 +45,24 @@ RELEASES = (1, 2, 3, 4, 5, 6)
 ACROSS_PROCESSORS = 1e-4  # relative; other processors round differently
 
 
+@cache
+def files_of(release):
+    with tarfile.open(HERE / f"release{release}.tar.xz") as archive:
+        members = (member for member in archive if not member.isdir())
+        return {Path(x.name): archive.extractfile(x).read() for x in members}
+
+
 @pytest.fixture(autouse=True)
 def unpacked(request, tmp_path, monkeypatch):
-    """Unpack the test's release, if it has one, into the working directory."""
+    """Unpack the test's release, or the run that it names, into the working folder."""
     monkeypatch.chdir(tmp_path)
-    if "release" in request.fixturenames:
-        name = f"release{request.getfixturevalue('release')}.tar.xz"
-        with tarfile.open(HERE / name) as archive:
-            archive.extractall(tmp_path, filter="data")
+    if "release" not in request.fixturenames:
+        return
+    files = files_of(request.getfixturevalue("release"))
+    run = "runs", request.node.callspec.params.get("name")
+    for path in [x for x in files if x.parts[:2] == run] or files:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(files[path])
 
 
 def contents(folder):
@@ -94,6 +105,7 @@ def test_a_replay_gives_the_stored_model_or_changes_nothing(release, name):
         assert distance(restored, stored) <= ACROSS_PROCESSORS
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(("release", "name"), MEASURED)
 def test_stored_measurements_agree_with_a_replay_that_rounds_differently(
@@ -207,6 +219,7 @@ def test_an_experiment_as_the_base_has_the_release_s_defaults_too(release):
     assert names == {case.name for case in SweepView.open(folder).cases}
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("release", "rows"),

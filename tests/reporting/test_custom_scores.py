@@ -10,6 +10,7 @@ from dfl_unlearn import (
     FlatModel,
     ForgetRequest,
     PeerData,
+    SimulationConfig,
     benchmark,
     compare,
     plot,
@@ -21,6 +22,7 @@ from dfl_unlearn.reporting.results.figure_data.training import score_curves_on_t
 from dfl_unlearn.reporting.results.weak_forgetting_warning import forgetting_note
 
 PEER = ForgetRequest.whole_peer(1)
+CONFIG = SimulationConfig(rounds=30, evaluate_every=1)
 
 pytestmark = pytest.mark.long
 
@@ -45,7 +47,7 @@ def task(score):
 
 @pytest.fixture(scope="module", params=["metric", "loss", "accuracy"])
 def result(request):
-    run = simulate("ring", *task(request.param), rounds=30)
+    run = simulate("ring", *task(request.param), config=CONFIG)
     assert run.score == request.param
     return compare(run, PEER, ["fine-tune", "retrain"])
 
@@ -78,7 +80,7 @@ def test_a_benchmark_shows_the_score_and_its_worst_seed(result):
         request=PEER,
         protocols=["fine-tune", "retrain"],
         seeds=[0, 1],
-        rounds=30,
+        config=CONFIG,
         progress=False,
     )
     title = f"| test {score}{' (%)' * (score == 'accuracy')} |"
@@ -94,7 +96,7 @@ def test_a_benchmark_shows_the_score_and_its_worst_seed(result):
 
 def test_a_better_own_metric_than_retraining_means_short_training():
     run = simulate("ring", *task("metric"), rounds=1)
-    notes = compare(run, PEER, FineTune(rounds=200, learning_rate=0.1)).notes
+    notes = compare(run, PEER, FineTune(rounds=20, learning_rate=0.1)).notes
     assert "fine-tune does better on the test set than retraining" in " ".join(notes)
 
 

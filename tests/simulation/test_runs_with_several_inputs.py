@@ -146,6 +146,7 @@ def test_what_makes_up_or_compares_inputs_is_refused():
         retrain_with_canaries(run, request, "dirac")
 
 
+@pytest.mark.usefixtures("shared_ray")
 @pytest.mark.ray
 def test_ray_workers_give_the_same_digest():
     inputs = "ring", data_of(), Masked(), replace(CONFIG, block_peers=2)

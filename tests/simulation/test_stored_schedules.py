@@ -37,6 +37,7 @@ def trained(schedule, rounds=3, folder=None, **fields):
     return simulate("ring", DATA, "logistic", config, folder=folder)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_a_resumed_run_has_the_bits_of_a_whole_one(name, tmp_path):

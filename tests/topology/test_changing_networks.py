@@ -22,6 +22,7 @@ def dense(schedule, t):
     return schedule.at(t).weights.toarray()
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     "sizes",
     [

@@ -301,6 +301,7 @@ def test_a_run_is_opened_and_resumed_with_its_weights(tmp_path, weights):
     assert torch.equal(resumed.state.params, trained(weights.round(4), 5).state.params)
 
 
+@pytest.mark.usefixtures("one_figure")
 @pytest.mark.long
 def test_the_command_line_follows_the_remedy(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

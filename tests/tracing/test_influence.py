@@ -468,7 +468,7 @@ def test_what_cannot_be_differentiated_is_refused():
 SIX = ("ring", "torus", "erdos-renyi", "barabasi-albert", "exponential", "complete")
 
 
-@pytest.mark.matrix(cover=("form",))
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["atc", "cta"])
 @pytest.mark.parametrize("name", SIX)

@@ -55,6 +55,7 @@ def response(form, h=0.6):
     return ends[1] - ends[0]
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["atc", "cta"])
 def test_the_weights_are_what_training_answers(form):

@@ -53,6 +53,7 @@ def derivative(run, source, *, h=1e-5):
     return ((ends[0] - ends[1]) / (2 * h)).norm(dim=1).numpy()
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["atc", "cta"])
 @pytest.mark.parametrize("weighting", ["uniform", "size"])

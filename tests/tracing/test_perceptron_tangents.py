@@ -44,6 +44,7 @@ def check_against_autograd(data, layers, loss, config, monkeypatch, topology="ri
         np.testing.assert_allclose(value, expected, rtol=1e-9, atol=1e-14)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize(
     "changes",
@@ -62,6 +63,7 @@ def test_three_layers_with_and_without_bias(activation, changes, monkeypatch):
     check_against_autograd(blobs(SIZES), layers, "cross-entropy", config, monkeypatch)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("loss", ["binary-logistic", "squared-error"])
 def test_one_output_after_an_activation(loss, monkeypatch):
@@ -73,6 +75,7 @@ def test_one_output_after_an_activation(loss, monkeypatch):
     check_against_autograd(data, layers, loss, CONFIG, monkeypatch)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("flip", [False, True])
 def test_pixels_with_a_server(flip, monkeypatch):

@@ -79,7 +79,7 @@ CASES = {
 }
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("block", [1, 2, 64])

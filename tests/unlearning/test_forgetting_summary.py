@@ -52,6 +52,7 @@ def test_the_summary_has_the_attack_success_of_all_three_models(poisoned):
     assert re.findall(r"[\d.]+", line) == [f"{rate:.4f}" for rate in expected]
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("reference", [False, True])
 def test_only_a_remaining_signal_gets_the_note(poisoned, reference):
     run, backdoor = poisoned

@@ -55,6 +55,7 @@ def test_all_sequences(setting, tmp_path):
     assert checker.counts["claims"] > 100
 
 
+@pytest.mark.matrix(cover=(), also=["batch normalization", "private, contracting"])
 @pytest.mark.long
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_a_seeded_part_of_the_sequences(setting, tmp_path):
@@ -103,6 +104,7 @@ def subsampled(outcome):
     return any(m.kind == "subsampled curvature product" for m in outcome.messages)
 
 
+@pytest.mark.matrix(cover=["ran"])
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("family", "setting", "ran"),
@@ -160,6 +162,7 @@ def test_every_registered_protocol_and_claiming_method_takes_part():
     assert all(each.family in CUSTOM or each.protocol.reads for each in requests())
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("setting", ["full batches", "private, clipped hard"])
 def test_protocols_on_the_context_keep_guarantees_true(setting, tmp_path):

@@ -41,6 +41,8 @@ from dfl_unlearn.unlearning.arguments import as_protocol_instance
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.single_model.interface import takes_rows, takes_texts
 
+pytestmark = pytest.mark.usefixtures("short_walks")
+
 DATA = unit_data([12, 20, 9, 15], classes=3)
 REQUESTS = [
     ForgetRequest.samples(1, [0, 4]),
@@ -180,6 +182,7 @@ def test_lost_privacy_is_announced_once_and_never_certified(caplog):
     assert replace(run, ledger=trained().ledger).privacy.epsilon == math.inf
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize("name", KEEPING)
 def test_successive_requests_keep_privacy_in_a_folder(name, tmp_path):
     run = trained().save(tmp_path)

@@ -265,6 +265,8 @@ def mischarged(outcome):
     return wrong
 
 
+@pytest.mark.matrix
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @every_protocol
 @pytest.mark.parametrize("kind", REQUESTS)

@@ -174,6 +174,7 @@ def has_forgotten_nodes(model):
     return model.graph.x[NODES].nnz or np.isin(model.graph.edges, NODES).any()
 
 
+@pytest.mark.matrix(cover=(), also=["8-texts", "8-GCN"])
 @pytest.mark.parametrize("setting", SETTINGS)
 @pytest.mark.parametrize(
     "count",

@@ -57,6 +57,7 @@ def test_secure_noise_pmf(variance):
     assert not frequencies_fit(wider, variance)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.statistical
 @pytest.mark.parametrize("variance", VARIANCES, ids=str)

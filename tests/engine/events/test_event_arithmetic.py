@@ -82,7 +82,7 @@ def by_oracle(run, weights=None):
     return others.get(type(trainer), oracle.walk)(*given)
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize("faults", [(), pytest.param(LOSSY, marks=pytest.mark.long)])
 @pytest.mark.parametrize("trainer", CASES, ids=named)
 def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, faults):
@@ -108,7 +108,7 @@ def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, fa
     )
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize("restart", ["neighbours", "checkpoint"])
 @pytest.mark.parametrize("trainer", TRAINERS, ids=named)

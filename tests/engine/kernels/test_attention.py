@@ -202,6 +202,7 @@ def model_of(**options):
     return FlatModel.from_module(Reader(**options), "cross-entropy")
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     ("options", "dtype", "apart"),
     [

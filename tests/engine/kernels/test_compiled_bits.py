@@ -81,6 +81,7 @@ def trained(side, filters, hidden, rows, dtype, momentum=0.0):
     return sha256(run.state.params.numpy().tobytes()).hexdigest()[:6]
 
 
+@pytest.mark.matrix(cover=())
 @needs_a_compiler
 @pytest.mark.long
 @pytest.mark.parametrize(("processor", "dtype"), HASHES)

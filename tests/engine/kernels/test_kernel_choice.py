@@ -210,6 +210,7 @@ def test_a_named_kernel_that_does_not_fit_leaves_no_folder(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("casts", ["inputs", "outputs"])
 def test_vmap_takes_a_module_that_casts(casts, dtype):

@@ -119,6 +119,7 @@ def test_the_stacked_kernel_is_descent_peer_by_peer(kind, setting):
     agree(run.state.params, expected)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_the_convolutional_kernel_is_descent_peer_by_peer(setting):

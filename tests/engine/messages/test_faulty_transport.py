@@ -213,6 +213,7 @@ def test_many_messages_arrive_when_each_of_them_does(copy):
     assert ends == {(-1, False), *((d, b) for d in range(3) for b in (False, True))}
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize(("taken", "public"), [(0, 1), (1, 1), (SUMS, 1), (130, 2)])
 def test_the_number_of_sums_is_a_public_one(taken, public):

@@ -18,7 +18,6 @@ from dfl_unlearn.engine.ray.runtime import (
     check_loopback,
     check_ray_supports_token_auth,
     listening_sockets,
-    ray_session,
     ray_sockets,
 )
 from dfl_unlearn.engine.ray.worker import StateKey, Worker
@@ -47,17 +46,6 @@ MOMENTUM = SimulationConfig(
 )
 
 
-@pytest.fixture(scope="module")
-def session():
-    before = {
-        (c.laddr.ip, c.laddr.port)
-        for c in psutil.Process().net_connections(kind="inet")
-        if c.status == psutil.CONN_LISTEN
-    }
-    with ray_session(3) as running:
-        yield running, before
-
-
 def on_ray(config, workers, model="logistic", **fields):
     execution = ExecutionConfig(engine="ray", workers=workers, **fields)
     return simulate(TOPOLOGY, DATA, model, config, execution=execution)
@@ -72,7 +60,7 @@ def on_ray(config, workers, model="logistic", **fields):
         pytest.param("mlp", "compiled", marks=needs_a_compiler),
     ],
 )
-def test_one_digest_for_inline_and_any_number_of_workers(session, model, kernel):
+def test_one_digest_for_inline_and_any_number_of_workers(shared_ray, model, kernel):
     config = replace(MOMENTUM, kernel=kernel)
     here = simulate(TOPOLOGY, DATA, model, config)
     for workers in (1, 2, 3):
@@ -93,7 +81,7 @@ def test_one_digest_for_inline_and_any_number_of_workers(session, model, kernel)
 
 
 @pytest.mark.ray
-def test_workers_have_the_priority_of_their_program(session):
+def test_workers_have_the_priority_of_their_program(shared_ray):
     (worker,) = on_ray(MOMENTUM, 1).info["execution"]["workers"]
     assert psutil.Process(worker["pid"]).nice() == os.nice(0)
 
@@ -115,7 +103,7 @@ def test_one_bit_of_one_parameter_changes_the_digest():
 @pytest.mark.ray
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("form", ["atc", "cta"])
-def test_private_rounds_give_the_same_bits_and_charge_alike(session, form, workers):
+def test_private_rounds_give_the_same_bits_and_charge_alike(shared_ray, form, workers):
     trainer = DpGossip(rate=0.3, form=form)
     config = SimulationConfig(rounds=6, trainer=trainer, evaluate_every=0)
     here = simulate(TOPOLOGY, DATA, "mlp", config)
@@ -126,7 +114,7 @@ def test_private_rounds_give_the_same_bits_and_charge_alike(session, form, worke
 
 @pytest.mark.ray
 @pytest.mark.parametrize("trainer", [DSgd(form="cta"), GradientTracking()])
-def test_other_trainers_give_the_same_bits_too(session, trainer):
+def test_other_trainers_give_the_same_bits_too(shared_ray, trainer):
     config = SimulationConfig(
         rounds=6, trainer=trainer, local=LocalSteps(batch_size=8), evaluate_every=0
     )
@@ -139,7 +127,9 @@ def test_other_trainers_give_the_same_bits_too(session, trainer):
 
 @pytest.mark.ray
 @pytest.mark.parametrize("every", [1, 2, 3])
-def test_a_changing_network_is_followed_whenever_the_state_is_looked_at(session, every):
+def test_a_changing_network_is_followed_whenever_the_state_is_looked_at(
+    shared_ray, every
+):
     """A look between rounds once hid from the workers that the network had changed."""
     both = TopologySequence(topologies=(load_topology("ring", n=64), TOPOLOGY))
     config = replace(MOMENTUM, schedule=both, evaluate_every=every)
@@ -167,7 +157,7 @@ class Killer:
 
 
 @pytest.mark.ray
-def test_a_killed_worker_changes_no_bit(session):
+def test_a_killed_worker_changes_no_bit(shared_ray):
     here = simulate(TOPOLOGY, DATA, "logistic", MOMENTUM)
     killer = Killer([3])
     there = simulate(
@@ -184,28 +174,29 @@ def test_a_killed_worker_changes_no_bit(session):
 
 
 @pytest.mark.ray
-def test_every_socket_is_on_loopback(session):
-    _, before = session
-    sockets = ray_sockets(before)
+def test_every_socket_is_on_loopback(shared_ray):
+    sockets = ray_sockets(shared_ray)
     assert len(sockets) >= 4
     check_loopback(sockets)
 
 
 @pytest.mark.ray
-def test_errors_of_training_come_through_as_they_are(session):
+def test_errors_of_training_come_through_as_they_are(shared_ray):
     config = replace(MOMENTUM, local=LocalSteps(learning_rate=1e30, momentum=0.9))
     with pytest.raises(NumericalError, match="became non-finite in round"):
         on_ray(config, 2)
 
 
 @pytest.mark.ray
-def test_a_session_says_how_many_workers_fit(session):
+def test_a_session_says_how_many_workers_fit(shared_ray):
     with pytest.raises(ResourceError, match="workers: must be <= 3"):
         on_ray(MOMENTUM, 4)
 
 
 @pytest.mark.ray
-def test_auto_moves_to_ray_in_the_middle_without_changing_a_bit(session, monkeypatch):
+def test_auto_moves_to_ray_in_the_middle_without_changing_a_bit(
+    shared_ray, monkeypatch
+):
     monkeypatch.setattr(auto_backend, "START_SECONDS", -1.0)
     monkeypatch.setattr(auto_backend, "default_worker_count", lambda: 2)
     moved = simulate(

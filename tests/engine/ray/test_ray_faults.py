@@ -46,7 +46,7 @@ def session():
     ],
     ids=["middle", "first and last"],
 )
-def test_a_death_in_a_round_changes_no_bit(session, monkeypatch, entries, rebuilt):
+def test_a_death_in_a_round_changes_no_bit(shared_ray, monkeypatch, entries, rebuilt):
     there = hooked(monkeypatch, *entries)
     assert there.info["execution"]["rebuilt"] == rebuilt
     assert there.digest == clean().digest

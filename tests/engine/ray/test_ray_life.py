@@ -67,6 +67,7 @@ def after_raylet_start(monkeypatch):
     assert [home.exists() for home in homes] == [False]
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.ray
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_while_ray_starts_stops_the_program(signum, after_raylet_start):

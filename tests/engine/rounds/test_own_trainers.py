@@ -101,6 +101,7 @@ def test_faults_follow_when_the_workers_become_fewer():
     np.testing.assert_array_equal(whole.entries[0][1], joined)
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize("name", JOBS)
 def test_a_stopped_run_goes_on_to_the_same_bits(name, tmp_path):

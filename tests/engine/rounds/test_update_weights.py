@@ -90,6 +90,7 @@ def test_the_complete_graph_averages_statistics_as_a_server_does():
     torch.testing.assert_close(complete.state.params, server.state.params)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("weighting", ["size", "updates"])
 @pytest.mark.parametrize(
@@ -106,6 +107,7 @@ def test_c_and_a_gpu_weigh_as_the_loop_does(where, local, weighting, monkeypatch
     torch.testing.assert_close(run.state.params, expected.state.params)
 
 
+@pytest.mark.usefixtures("shared_ray")
 @pytest.mark.ray
 def test_workers_normalize_over_the_clients_of_all_shards():
     run = trained("server", NORMALIZED, local_layers=("1.bias",))

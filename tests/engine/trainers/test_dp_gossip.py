@@ -72,6 +72,7 @@ def trained(kind, config, request=None):
     return run, losses, pairs
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "kernel"),
@@ -136,6 +137,7 @@ def test_an_empty_batch_is_a_step_with_noise_and_is_charged():
     assert entry.mechanism.steps == 1
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("trials", [60, pytest.param(1000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["logistic", "mlp"])

@@ -101,6 +101,7 @@ class TheirNoise(RngTree):
         return torch.stack(rows)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("name", PROTOCOLS)

@@ -64,6 +64,7 @@ def stored(case):
     return sorted(case.glob("corrections/*"))
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     ("base", "settings"),
     [
@@ -167,6 +168,7 @@ def lower_cost(case, entry, tensors):
     entry.write_text(json.dumps(content))
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     "damage",
     [

@@ -100,6 +100,7 @@ def test_errors_grow_as_the_square_of_the_request_and_a_diagonals_as_the_request
     assert ratio.max() < 8
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("apart", "normalization"), [(1.0, "fixed"), (0.0, "local_mean")]

@@ -78,6 +78,7 @@ def test_every_method_is_named_once_in_every_panel_and_no_name_covers_another():
             assert above.y0 - below.y0 >= 0.7 * below.height
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("count", [1, 8, 26])
 def test_names_stay_between_title_and_axis(count):

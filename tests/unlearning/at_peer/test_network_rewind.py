@@ -225,6 +225,7 @@ def weights_of(graph):
     return Topology.from_graph(graph)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["cta", "atc"])
 def test_the_bound_is_never_below_the_true_distance(form):

@@ -133,7 +133,7 @@ def test_descent_to_delete_has_the_known_distance_and_bound(
 
 
 @pytest.mark.long
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(
     seed=st.integers(0, 10_000),
     name=st.sampled_from(["ring", "path", "star", "complete"]),

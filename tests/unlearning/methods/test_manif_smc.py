@@ -74,6 +74,7 @@ def oracles(task, fresh, *, steps, **fields):
     return params, margins
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("normalize", [True, False])
 @pytest.mark.parametrize("margin", ["fixed", "midpoint_random", "smc"])

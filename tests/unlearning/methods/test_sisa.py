@@ -87,6 +87,7 @@ def test_the_last_slice_retrains_exactly_one_stage(run):
     assert changed.nonzero().tolist() == [[1, 3]]
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("slices", [1, 2, 4, 10])
 def test_the_work_of_a_deletion_is_the_predicted_share(slices):

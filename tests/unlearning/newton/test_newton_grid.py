@@ -190,7 +190,7 @@ def test_the_grid_is_no_empty_one():
     assert len(grid()) > 500
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(cover=["kind"])
 @pytest.mark.long
 @pytest.mark.parametrize("request_kind", REQUESTS)
 @pytest.mark.parametrize("kind", KINDS)

@@ -501,6 +501,7 @@ def test_a_stack_may_be_trained_on_and_pays_once(resting):
     assert accounts(two) == pytest.approx([1.0, 1.0])
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     "request_", [ForgetRequest.whole_peer(2), ForgetRequest.class_(0)], ids=str

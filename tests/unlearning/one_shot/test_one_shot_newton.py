@@ -284,6 +284,7 @@ def test_the_reduced_sums_hold_nothing_of_the_forget_set():
 # The certified variant.
 
 
+@pytest.mark.matrix
 @every_request
 @pytest.mark.parametrize("weighting", ["uniform", "size"])
 @pytest.mark.parametrize("classes", [0, 3])

@@ -62,6 +62,7 @@ def trained(*middle, changed=(), topology="path"):
     return simulate(topology, images(changed), model, CONFIG)
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("layer", [nn.Identity(), nn.BatchNorm1d(8), nn.Dropout(0.3)])
 @pytest.mark.parametrize(
@@ -139,6 +140,7 @@ def test_other_models_and_longer_training_get_more_steps():
     assert steps(trained(), local=LocalSteps(steps=600)) == 40
 
 
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @pytest.mark.parametrize("begun", ["summed", "token", "by version 0.4.0"])
 def test_an_attempt_is_resumed_and_replayed_with_its_solver(

@@ -168,6 +168,8 @@ def test_those_who_stay_reach_their_own_minimizer(protocol):
     np.testing.assert_allclose(outcome.state.params, [R4_WITHOUT_PEER_2] * 4, atol=1e-7)
 
 
+@pytest.mark.matrix(every=3)
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @pytest.mark.parametrize("protocol", PROTOCOLS.values(), ids=PROTOCOLS)
 def test_protocols_serve_the_request_and_later_ones_without_the_peer(protocol):

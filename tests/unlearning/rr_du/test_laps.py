@@ -61,6 +61,7 @@ def test_a_random_walk_that_covers_the_network_is_kept(network, peers):
     np.testing.assert_array_equal(route_of(run).holders, walk.holders)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("network", "peers"),
@@ -111,6 +112,7 @@ def test_a_configured_walk_stays_as_given(fields):
     assert (route.laps, len(route.holders)) == (False, 3600)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("protocol", [RrDu, FastRetrain])
 def test_a_note_counts_the_missed_peers_and_its_remedy_works(protocol, tmp_path):

@@ -86,6 +86,7 @@ def distance(one, other):
     return float((one.state.params - other.state.params).norm())
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     "seed",
@@ -121,6 +122,7 @@ def test_retraining_equals_a_new_run_on_the_file_without_the_record(tmp_path, se
         assert run.data.preprocessing.statistics == fresh.data.preprocessing.statistics
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("held_out", [False, True])
 @pytest.mark.parametrize(
@@ -352,6 +354,7 @@ def test_bad_declarations_are_refused(options, message):
         read(visits(), **options)
 
 
+@pytest.mark.usefixtures("one_figure")
 @pytest.mark.data
 def test_the_guide_gives_an_unconditional_receipt_on_adult(tmp_path, monkeypatch):
     files = (x / "adult.data.gz" for x in search_folders(None, "adult"))

@@ -65,6 +65,7 @@ def assert_same_samples(one, other):
         assert one.ids[one.keep].tolist() == other.ids[other.keep].tolist()
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"rows": 80}, {"missing": "drop"}])
 def test_the_run_opens_whichever_forgotten_records_are_deleted(tmp_path, options):
@@ -263,6 +264,7 @@ def test_a_peer_that_joins_must_bring_ids_and_is_searched_too(tmp_path, caplog):
     assert not any(files_with(x, run.folder) for x in ("Newcomer", first, second))
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize(
     ("labels", "stated"),
     [
@@ -379,6 +381,7 @@ def test_the_command_names_what_it_forgets(tmp_path, capsys):
     command(capsys, "report", run.folder)
 
 
+@pytest.mark.usefixtures("one_figure")
 @pytest.mark.data
 def test_a_parkinsons_patient_is_erased_from_the_command_line(
     tmp_path, capsys, monkeypatch

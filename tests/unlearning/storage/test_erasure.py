@@ -97,6 +97,7 @@ def opened(run):
     return load_run(run.folder, data=run.data)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("policy", ["published_state", "secret_state"])
 def test_two_worlds_differ_only_in_the_released_models_after_noise(tmp_path, policy):
     places = [tmp_path / str(world) / "run" for world in (0, 1)]
@@ -174,7 +175,7 @@ def same_data(one, other):
         assert torch.equal(ours.labels, theirs.labels)
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=2)
 @pytest.mark.parametrize("edit", ["deleted", "overwritten", "all deleted", "unchanged"])
 @pytest.mark.parametrize("forget", ["samples", "peer", "leave", "unassigned"])
 def test_the_run_goes_on_after_the_forgotten_rows_left_the_file(tmp_path, forget, edit):

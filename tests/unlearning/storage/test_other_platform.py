@@ -399,6 +399,7 @@ def on_features(folder, **off):
         return simulate("ring", features(raw()), "head", config, folder=folder)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("given", [False, True])
 @pytest.mark.parametrize("committed", [False, True])
 @pytest.mark.parametrize("released", [False, True])

@@ -85,6 +85,7 @@ RELOADING = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @pytest.mark.parametrize("ids", [GONE, GONE[1:]])
 @pytest.mark.parametrize("call", RELOADING)
