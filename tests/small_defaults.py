@@ -27,12 +27,10 @@ def few_shadows(monkeypatch):
 @pytest.fixture
 def one_figure(monkeypatch):
     """An experiment saves its figure of the accuracy, and not a dozen others."""
-    from dfl_unlearn.reporting.plots import save_figures
+    from dfl_unlearn.reporting.plots import plots
 
-    defaults = save_figures.__wrapped__.__defaults__
-    monkeypatch.setattr(
-        save_figures.__wrapped__, "__defaults__", (["accuracy"], *defaults[1:])
-    )
+    plots.names()  # loads them
+    monkeypatch.setattr(plots, "names", lambda: ("accuracy",))
 
 
 @pytest.fixture

@@ -516,9 +516,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
 
     Returns:
         ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
-        ``records`` and ``held out``, which name ids, ``chosen``, ``privacy``,
-        ``status``, a score of forgetting, the test metric, ``preparation`` and
-        ``notes``.
+        ``records`` and ``held out``, which name ids, ``privacy``, ``status``, a score
+        of forgetting, the test metric, ``preparation`` and ``notes``.
     """
     run, request = outcome.run, outcome.request
     settings = format_settings(outcome.protocol)
@@ -530,9 +529,10 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
         "protocol": "none is needed"
         if request.is_nothing and request.test_items
         else f"{outcome.label} {settings}".rstrip(),
-        **({"chosen": format_settings_line(outcome.chosen)} if outcome.chosen else {}),
         "certificate": format_certificate_status(outcome.certificate),
     }
+    if outcome.chosen:
+        facts["protocol"] += f" (chosen: {format_settings_line(outcome.chosen)})"
     if (before := run.privacy) is not None:
         earlier = f"ε was {format_epsilon(before.epsilon)}"
         facts["privacy"] = f"each retained sample: {outcome.privacy}; {earlier}"

@@ -64,7 +64,7 @@ def single_changes(default):
 
 @pytest.mark.parametrize("kind", ENTRIES)
 def test_one_override_leaves_all_other_fields_at_the_entrys_defaults(kind):
-    assert build_protocol_or_method(kind, [], "entry") == kind()
+    assert build_protocol_or_method(kind, [], "entry") == replace(kind())
     for key, new, expected in single_changes(kind()):
         text = f"{key}={format_toml_value(new)}"
         assert build_protocol_or_method(kind, [text], "entry") == expected, text

@@ -35,9 +35,9 @@ TREES = [RngTree(f"replica/{k}") for k in range(5)]
 
 
 @cache
-def trained():
+def trained(dtype="float64"):
     """Peers with fewer and with more samples than a step uses."""
-    config = SimulationConfig(rounds=3, local=LocalSteps(batch_size=2))
+    config = SimulationConfig(rounds=3, local=LocalSteps(batch_size=2), dtype=dtype)
     return simulate("ring", blobs([12, 7, 5, 20]), "logistic", config)
 
 
@@ -71,7 +71,12 @@ def test_batched_walks_are_the_single_walks(forgotten, fields):
 
 @pytest.mark.long
 def test_replicas_with_laps_and_with_random_walks_share_a_block():
-    run = simulate("star", blobs([5, 7] * 11), "logistic", SimulationConfig(rounds=3))
+    run = simulate(
+        "star",
+        blobs([5, 7] * 11),
+        "logistic",
+        SimulationConfig(rounds=3, dtype="float64"),
+    )
     setting = AuditSetting.of(run, run.resolved(SOME))
     tree_by_laps = {}
     for tree in (RngTree(f"replica/{k}") for k in range(40)):
@@ -131,7 +136,7 @@ def test_replicas_keep_their_order_when_a_later_block_is_refused(monkeypatch):
 
 @pytest.mark.long
 def test_an_audit_walks_alone_twice_and_trains_once_for_two_protocols():
-    run, options = replace(trained()), {"replicas": 40, "noise_check": False}
+    run, options = replace(trained("float32")), {"replicas": 40, "noise_check": False}
     train = mock.Mock(wraps=replica_cache.retrain_replicas_from_scratch)
     with (
         mock.patch.object(replica_cache, "retrain_replicas_from_scratch", train),

@@ -123,7 +123,7 @@ def test_moments_in_bfloat16_repeat_and_stay_near():
 
 def test_a_base_may_be_a_name_or_a_method():
     assert DualOptim(base="salun") == DualOptim(base=SalUn())
-    assert DualOptim() == DualOptim(base=SfRon())
+    assert replace(DualOptim()) == DualOptim(base=SfRon())
 
 
 @pytest.mark.parametrize("base", ["fine-tune", FineTune(), "dual-optim"])

@@ -42,7 +42,8 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_updates import Token, Watch
 from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import prepare_token
 
 _PATH_NUMBERS = 48  # number of values of a token's path that the distinguisher sees
-_ROUNDING = 1e-9  # relative difference between a batched and a single walk
+# Relative difference between a batched and a single walk, by the token's precision.
+_ROUNDING = {torch.float64: 1e-9, torch.float32: 1e-4}
 
 
 @audits.register("rr-du")
@@ -108,7 +109,8 @@ class TokenWalkExperiment(ReplicatedExperiment):
         if (paths := self._walk_together(walks)) is None:
             return None
         alone = self.unlearned(params[0], trees[0])
-        agree = (paths[0] - alone).norm(dim=1) <= _ROUNDING * alone.norm(dim=1)
+        rounding = _ROUNDING[walks[0][1].dtype]
+        agree = (paths[0] - alone).norm(dim=1) <= rounding * alone.norm(dim=1)
         return paths if bool(agree.all()) else None
 
     def noised_release(

@@ -46,6 +46,7 @@ class Token:
     Attributes:
         theta: The model, ``(P,)``, float64 on the CPU before and after ``travel``;
             steps replace it.
+        dtype: The precision of its gradients.
         start: The model with which ``travel`` began.
         messages: The messages of each hop, once it has ended.
     """
@@ -73,6 +74,7 @@ class Token:
         has_kernel = not (run.model.convex and in_float64)
         in_training_precision = schedule.origin is not None and has_kernel
         self._local = peers.gradients(exact=not in_training_precision)
+        self.dtype = self._local.dtype
         self._scale = claim.scale  # N p_v, each peer's weight in the objective
         self._retain_sizes = self._retain_set.retained
         self._retained_rows: dict[int, Rows] = {}
