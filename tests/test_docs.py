@@ -29,7 +29,7 @@ DOCUMENTS = sorted(
 # As in pyproject.toml: importing Flower imports typer, which uses old names of click.
 WARNINGS = ("-W", "error", "-W", "ignore:'click:DeprecationWarning")
 # Pages whose code runs for every change; each page needs a process of its own.
-FIRST_READ = {"README.md", "adding.md"}
+FIRST_READ = {"README.md"}
 RUN_BLOCKS = """
 import json, os, sys, traceback
 answers = {}

@@ -159,6 +159,7 @@ def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
     assert read_experiment(to_config(then)) == then
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("as_object", [False, True])
 def test_a_sweep_begun_at_the_last_rate_is_continued_at_it(tmp_path, as_object):
     def sweep(seeds, **fields):

@@ -20,7 +20,7 @@ def epsilon_of(rate, noise, steps, delta):
     return rdp_curve_of(mechanism).to_epsilon(delta).epsilon
 
 
-@pytest.mark.matrix(every=3)
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("rate", "noise", "steps", "delta", "epsilon"),

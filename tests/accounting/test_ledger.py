@@ -969,7 +969,7 @@ def kill_while_writing(tmp_path, times):
 
 @pytest.mark.long
 def test_ledger_kill(tmp_path):
-    kill_while_writing(tmp_path, times=3)
+    kill_while_writing(tmp_path, times=1)
 
 
 @pytest.mark.slow

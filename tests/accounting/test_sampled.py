@@ -155,6 +155,7 @@ def test_the_many_digits_do_not_depend_on_the_rule(rate, noise, order):
         assert abs(exact / other - 1) < mpmath.mpf("1e-25")
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize(
     ("rate", "noise", "order"),
     [
@@ -172,6 +173,7 @@ def test_sharp_and_flat_cases_are_as_tight(rate, noise, order):
     assert exact <= one(rate, noise, order) <= exact * (1 + 2e-8)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("rate", [0.01, 0.3, 0.9])
 @pytest.mark.parametrize("noise", [0.7, 2.0])
 @pytest.mark.parametrize("order", [1.3, 2.0, 4.5, 8.0])

@@ -25,7 +25,7 @@ from dfl_unlearn.errors import ConfigMismatchError, InvalidPrivacyParameterError
 DATA = unit_data([5, 23, 9, 14])
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(cover=())
 @pytest.mark.filterwarnings("ignore::RuntimeWarning", "ignore:Optimal order")
 @pytest.mark.parametrize("rate", [0.1, 1.0])
 @pytest.mark.parametrize(("target", "delta"), [(0.5, 1e-5), (3, 1e-6), (8, 1e-4)])

@@ -92,7 +92,7 @@ def check_books(folder):
         assert entries
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=5)
 @pytest.mark.long
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize(

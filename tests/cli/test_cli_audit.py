@@ -24,7 +24,7 @@ n = 4
 [data]
 use = "gaussian-classes"
 per_class = 20
-dim = 3
+dim = 100  # the more parameters, the fewer releases measure the noise
 [training]
 rounds = 10
 [training.local]

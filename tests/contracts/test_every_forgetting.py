@@ -35,7 +35,7 @@ from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("short_walks")]
 
 LATE = N - 1  # never the owner
 ROWS = ForgetRequest.samples(peer=OWNER, indices=[0, 1, 2])

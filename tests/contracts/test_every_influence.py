@@ -59,6 +59,7 @@ def weighted(case, weight, rounds=ROUNDS):
     return train(case, data, model, config=replace(CASES[case], rounds=rounds))
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("case", main_or_slow(LINEAR))
 def test_the_derivative_is_the_difference_quotient(case):
     less, run, more = (weighted(case, 1 + step) for step in (-1e-5, 0, 1e-5))
@@ -71,6 +72,7 @@ def test_the_derivative_is_the_difference_quotient(case):
     assert back == pytest.approx(quotient[peer].sum(), abs=1e-9)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("case", [c for c in TRAINERS if not CASES[c].private])
 def test_the_measured_difference_is_that_to_rows_of_weight_0(case):
     run, without = weighted(case, 1), weighted(case, 0)
@@ -94,6 +96,7 @@ def test_no_bit_changes_outside_the_light_cone(case):
     assert outside.any() or run.config.schedule is not None
 
 
+@pytest.mark.matrix(every=3)
 @main_cases
 def test_a_mode_is_served_as_listed_and_says_what_it_is(case):
     run, source = trained(case), worker(case)

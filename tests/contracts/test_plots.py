@@ -52,6 +52,7 @@ def test_a_plot_fills_its_figure_and_leaves_the_view_as_it_was(name, view_name, 
         np.testing.assert_array_equal(a, b)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("name", plots.names())
 def test_a_plot_takes_any_figure_and_draws_the_same_again(name, views):

@@ -17,6 +17,8 @@ from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import protocols
 
+pytestmark = pytest.mark.usefixtures("short_walks")
+
 REQUESTS = {
     "samples": ForgetRequest.samples(peer=1, indices=[0, 3]),
     "peer": ForgetRequest.whole_peer(2),
@@ -53,6 +55,7 @@ def served(name, kind):
     return REQUESTS[kind]
 
 
+@pytest.mark.matrix
 @pytest.mark.long
 @every_protocol
 @every_kind
@@ -68,7 +71,6 @@ def test_a_protocol_gives_a_finite_state_of_the_same_shape(name, kind, run):
 
 
 @pytest.mark.matrix
-@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @every_protocol
 @every_kind
@@ -102,6 +104,7 @@ def test_a_protocol_draws_by_key_alone(name, run):
     assert list(first.messages) == list(second.messages)
 
 
+@pytest.mark.matrix
 @every_protocol
 @every_kind
 def test_costs_are_counted_and_not_negative(name, kind, run):
@@ -111,6 +114,7 @@ def test_costs_are_counted_and_not_negative(name, kind, run):
     assert outcome.cost.messages == len(outcome.messages)
 
 
+@pytest.mark.matrix
 @every_protocol
 @every_kind
 def test_a_claim_is_a_valid_certificate_of_this_request(name, kind, run):
@@ -134,7 +138,6 @@ def test_a_claim_is_a_valid_certificate_of_this_request(name, kind, run):
 
 
 @pytest.mark.matrix
-@pytest.mark.usefixtures("short_walks")
 @every_protocol
 @every_kind
 def test_messages_run_along_edges_only(name, kind, run):
@@ -146,7 +149,6 @@ def test_messages_run_along_edges_only(name, kind, run):
 
 
 @pytest.mark.matrix
-@pytest.mark.usefixtures("short_walks")
 @every_protocol
 @every_kind
 def test_an_outcome_goes_on_without_the_data(name, kind, run):

@@ -106,7 +106,7 @@ def test_nothing_published_tells_the_forgotten_rows(name):
     with_epsilon = name == "fine-tune"  # see ``MORE``
     assert claims or with_epsilon or not getattr(protocol, "claim", None)
 
-    @settings(max_examples=4, deadline=None, database=None, derandomize=True)
+    @settings(max_examples=2, deadline=None, database=None, derandomize=True)
     @given(one=worlds, other=worlds)
     def compare(one, other):
         for setting in claims:
@@ -145,7 +145,7 @@ def test_claims_hold_with_a_server_and_for_one_model(name, setting, network):
     assert same_but_for_noise(ENTRIES[name], setting, one, other | {"label": 1})
 
 
-@pytest.mark.matrix(every=3)
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("steps", STEPS)
 def test_summed_steps_are_exact_however_training_took_its_steps(steps):

@@ -23,6 +23,7 @@ def numbers():
     return pd.DataFrame(dict(enumerate(columns))).assign(**{"3": np.arange(60) % 2})
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("row", [0, 8, None])
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
 @pytest.mark.parametrize("above", ["", "A title\n\n", "0,1,2,3\n", "a,b,c,3\n"])

@@ -146,6 +146,7 @@ def test_retraining_is_exact_iff_it_ignores_the_forgotten_rows(options, asked, s
     assert (len(digests) == 1) == (status == "exact")
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("in_file", [True, False])
 @pytest.mark.parametrize("asked", [SAMPLES, PEER])
 def test_a_run_keeps_its_statistics_when_forgotten_rows_are_deleted(

@@ -89,6 +89,7 @@ def test_whitening_undoes_any_scale_of_the_features():
     torch.testing.assert_close(one @ one.T, other @ other.T)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("options", [{}, {"whiten": 5}, {"public": torch.eye(64)}])
 @pytest.mark.parametrize("extractor", ["random", Counting()])
 def test_a_peers_row_changes_no_bit_of_any_other(extractor, options):

@@ -167,6 +167,7 @@ def extract(monkeypatch, tmp_path):
     return features
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     "calls",

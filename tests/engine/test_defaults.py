@@ -40,7 +40,7 @@ def test_a_network_converges():
     assert not convergence_warning(run)
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("model", ["linear", "mlp"])
 @pytest.mark.parametrize("scale", [1, 100])
 def test_a_regression_converges_at_any_scale(model, scale):

@@ -66,7 +66,7 @@ def assert_trains_alike(monkeypatch, network, data, model, config):
     return gpu
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=5)
 @pytest.mark.long
 @pytest.mark.parametrize("training", TRAININGS)
 @pytest.mark.parametrize("kernel", ["stacked", "vmap"])

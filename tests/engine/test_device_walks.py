@@ -52,7 +52,7 @@ def same_noise_on_both_devices(monkeypatch):
     )
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=4)
 @pytest.mark.parametrize(
     ("protocol", "normalized", "dtype"),
     [

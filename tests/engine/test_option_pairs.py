@@ -260,7 +260,7 @@ def assert_agreement(settings):
     assert not {kind: error for kind, error in errors.items() if not error < 1e-4}
 
 
-@pytest.mark.matrix(every=3)
+@pytest.mark.matrix(every=7)
 @pytest.mark.parametrize("names", PAIRS + AGGREGATIONS, ids=", ".join)
 def test_options_that_meet_train_as_the_plain_loop(names):
     settings = settings_of(names)
@@ -272,7 +272,7 @@ def test_options_that_meet_train_as_the_plain_loop(names):
         assert_agreement(settings)
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("weighting", ["uniform", "updates"])
 @pytest.mark.parametrize("forget", [None, ForgetRequest.whole_peer(3)])
 def test_fedbn_with_a_tenth_of_the_clients_is_the_plain_loop(weighting, forget):

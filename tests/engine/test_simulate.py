@@ -182,6 +182,7 @@ def test_only_neighbours_feel_a_change_after_one_mixing():
     assert moved.tolist() == [True, True, False, False, False]
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("momentum", [0.0, 0.7])
 @pytest.mark.parametrize("kernel", ["stacked", "loop"])
 def test_ten_rounds_and_ten_more_are_twenty(kernel, momentum):

@@ -100,6 +100,7 @@ def test_probabilities_give_the_metrics_of_their_logits(data):
     np.testing.assert_allclose(*tables, atol=1e-7)
 
 
+@pytest.mark.usefixtures("few_shadows")
 @pytest.mark.long
 def test_protocols_share_their_shadow_runs_without_changing_a_value(run, monkeypatch):
     protocols = [dfl.NoisyFineTune(rounds=rounds) for rounds in (1, 2)]
@@ -123,6 +124,6 @@ def test_protocols_share_their_shadow_runs_without_changing_a_value(run, monkeyp
     ):
         trainings.clear()
         before, *others = table_of().to_frame()[METHOD]
-        assert len(trainings) == 16
+        assert len(trainings) == 6
         assert before > 0.7
         assert others == pytest.approx([0.5, *alone], abs=1e-12)

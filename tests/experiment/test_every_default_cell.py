@@ -214,7 +214,7 @@ def check_table(result, frames, columns):
         np.testing.assert_allclose(frame[metric], means[metric], atol=1e-6)
 
 
-@pytest.mark.matrix(every=3)
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("kind", COLUMNS)
 def test_every_default_cell_follows_from_the_exported_modules(kind):

@@ -1,7 +1,6 @@
 """Every script's QUICK preset runs, so that scripts cannot rot."""
 
-import os
-import subprocess
+import runpy
 import sys
 import warnings
 from importlib import import_module
@@ -9,6 +8,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+
+from dfl_unlearn.errors import ConfigError
 
 SCRIPTS = Path(__file__).parents[2] / "experiments"
 # What has no presets is shared by scripts, and is no script.
@@ -55,17 +56,6 @@ def marks(name):
     return [*extras, pytest.mark.slow] if name in SLOW else extras
 
 
-def run(name, folder, *arguments):
-    return subprocess.run(
-        [sys.executable, str(SCRIPTS / f"{name}.py"), *arguments],
-        cwd=folder,
-        env={**os.environ, "PYTHONWARNINGS": "error::UserWarning"},
-        capture_output=True,
-        text=True,
-        timeout=900,
-    )
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=marks(n)) for n in NAMES if n not in ELSEWHERE]
@@ -82,8 +72,12 @@ def test_the_quick_preset_runs_and_keeps_its_results(name, tmp_path, monkeypatch
 
 
 @pytest.mark.long
-def test_an_override_is_checked(tmp_path):
-    done = run("quickstart", tmp_path, "--preset", "quick", "roundz=3")
-    assert done.returncode != 0
-    assert "roundz: unknown key. Did you mean 'rounds'?" in done.stderr
+def test_an_override_is_checked(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(str(SCRIPTS))
+    monkeypatch.setattr(sys, "argv", ["quickstart.py", "--preset", "quick", "roundz=3"])
+    with pytest.raises(
+        ConfigError, match=r"roundz: unknown key. Did you mean 'rounds'"
+    ):
+        runpy.run_path(str(SCRIPTS / "quickstart.py"), run_name="__main__")
     assert not (tmp_path / "runs").exists()

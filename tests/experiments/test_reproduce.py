@@ -108,6 +108,7 @@ def test_the_removal_table_is_made_once_and_measures_against_retraining(ran_once
     assert ours.map(list).to_dict() == {"logistic": ["certified"], "mlp": ["heuristic"]}
 
 
+@pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 def test_all_rates_get_the_same_trials_and_never_see_the_test_set(script, tmp_path):
     module = script("lamri2026")

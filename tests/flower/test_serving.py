@@ -57,7 +57,7 @@ def test_fedprox_descends_on_the_objective_of_its_paper(kind, more):
     )
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=4)
 @pytest.mark.parametrize(
     ("name", "options"),
     [

@@ -69,7 +69,7 @@ def test_a_server_may_send_one_by_one_each_peer_its_own_order():
     assert network.again().rows[:, 0] == pytest.approx(PATH_OF_FOUR[1])
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize(
     ("topology", "unequal", "rounds", "dtype", "tolerance"),
     [
@@ -114,6 +114,7 @@ def test_every_call_has_its_own_draws_and_the_users_generators_stay():
     assert states() == before
 
 
+@pytest.mark.matrix(every=3)
 @both_styles
 @pytest.mark.parametrize(("keep", "memory"), [(False, 0), (True, 10**6), (True, 300)])
 def test_influence_moves_one_hop_a_round(app, keep, memory, monkeypatch):

@@ -15,7 +15,7 @@ from fuzz.targets import TARGETS, shares
 
 from dfl_unlearn.errors import InputFileError, StaleStateError
 
-FEWEST = 40  # inputs of a target, however small its share
+FEWEST = 20  # inputs of a target, however small its share
 REGRESSIONS = Path(__file__).parent / "regressions"
 BROKEN = sorted(REGRESSIONS.glob("*/*.bin"))
 

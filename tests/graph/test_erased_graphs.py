@@ -43,7 +43,7 @@ def files(folder):
     }
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("backbone", [GCN, "sgc"])
 @pytest.mark.parametrize("protocol", ["retrain", "fast-retrain"])

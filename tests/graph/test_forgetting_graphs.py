@@ -232,7 +232,7 @@ def test_what_cannot_be_served_is_refused(backbone, request_, method, error, wor
         forget(trained(backbone), request_, method)
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("method", ["retrain", "fine-tune", "gif", "gnn-delete"])
 def test_forgetting_repeats_itself_and_changes_nothing_it_was_given(method):

@@ -83,7 +83,7 @@ def test_what_went_without_a_claim_is_paid_for_by_the_next_one():
     assert [entry.about for entry in then.ledger.entries] == [("r0", "r1"), ("r2",)]
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=4)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("refused", "then", "again"),

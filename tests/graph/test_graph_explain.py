@@ -74,6 +74,7 @@ def test_a_network_without_weights_attributes_nothing():
     assert not shares(made_of([(0, 1), (1, 2)], 3)).any()
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("backbone", ["sgc", "gcn", "gat"])
 def test_heat_is_the_derivative_by_features_and_edges(backbone):
     before = trained(backbone)

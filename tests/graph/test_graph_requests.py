@@ -87,6 +87,7 @@ def run():
     return network()
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.usefixtures("short_walks")
 @pytest.mark.parametrize(
     ("protocol", "backbone", "exact"),
@@ -114,6 +115,7 @@ def test_exact_results_are_the_same_in_two_worlds(protocol, backbone, exact):
     )
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_every_reference_is_a_network_that_never_had_the_data(run, kind):
     request = REQUESTS[kind]
@@ -180,7 +182,7 @@ def test_the_owner_reads_no_other_peers_nodes(run):
     torch.testing.assert_close(*results, rtol=0, atol=0)
 
 
-@pytest.mark.matrix(every=3)
+@pytest.mark.matrix(cover=())
 @pytest.mark.usefixtures("short_walks")
 @pytest.mark.long
 @pytest.mark.parametrize(

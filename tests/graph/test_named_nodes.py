@@ -39,7 +39,7 @@ def run():
     return trained(people())
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=7)
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("kind", ["nodes", "edges", "subgraph", "features"])
 def test_retraining_is_a_new_run_on_the_graph_that_networkx_leaves(kind, seed):

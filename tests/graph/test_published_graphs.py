@@ -45,6 +45,7 @@ def loaded(name, **options):
         pytest.skip(str(error))
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.data
 @pytest.mark.parametrize("name", COUNTS)
 def test_the_counts_are_the_published_ones(name):

@@ -188,7 +188,7 @@ def test_a_folder_inside_a_run_that_is_a_link_is_refused(own, capsys, place):
     assert {p: p.stat().st_mtime_ns for p in (own / "outside").rglob("*")} == before
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=4)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "place",

@@ -77,7 +77,7 @@ def gossip(network, tokenizer, start, shares):
     return rows
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=7)
 @pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 @pytest.mark.parametrize("chat", [False, True])
 @pytest.mark.parametrize("weights", ["all", "new adapter", "trained adapter"])

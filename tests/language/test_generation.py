@@ -19,6 +19,7 @@ def blank():
     return untrained(authors(3), TinySpec(width=32, layers=1))
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 @pytest.mark.parametrize("family", ["gpt2", "llama", "mistral"])
 def test_finished_rows_are_dropped_without_changing_an_answer(blank, family):

@@ -60,6 +60,7 @@ def plain_ratio(model, params, text):
     )
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("part", SETS)
 def test_each_peer_has_the_scores_of_the_definitions(comparison, part):
     from rouge_score.rouge_scorer import RougeScorer

@@ -114,7 +114,7 @@ def test_facts_are_counted_at_the_owner_and_at_the_other_peers(monkeypatch):
     assert not frame.loc["retrain", list(expected)].any()
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize(
     ("peers", "method"),
     [

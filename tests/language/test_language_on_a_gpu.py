@@ -52,7 +52,7 @@ def assert_forgets_alike(monkeypatch, model, params, method):
     assert found.info == expected.info
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=4)
 @pytest.mark.parametrize("method", [*NAMES, "fine-tune", DualOptim(base="npo")])
 def test_a_language_method_follows_parameters_on_a_gpu(monkeypatch, method):
     assert_forgets_alike(monkeypatch, *adapted(), method)

@@ -46,7 +46,7 @@ def changed(texts, k):
     return [*texts[:k], replace(texts[k], **change), *texts[k + 1 :]]
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("shares", [[[4, 1], [0, 3, 2]], [[4, 1, 6], [0, 3, 2, 5, 7]]])
 def test_two_worlds_give_equal_folders_without_the_forgotten_lines(
     model, shares, tmp_path

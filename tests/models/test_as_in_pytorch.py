@@ -386,6 +386,7 @@ def largest_relative_error(module, run, peers):
     return max(errors)
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
 def test_updates_and_buffers_are_those_of_a_plain_gossip_loop(name):

@@ -86,7 +86,7 @@ def test_statistics_are_sent_and_returned_with_the_module():
     assert torch.allclose(module.eval()(inputs), ours, atol=1e-6)
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=4)
 @pytest.mark.parametrize("name", sorted(set(trainers) - {"dp-gossip", "least-squares"}))
 def test_every_trainer_moves_the_statistics_towards_those_of_the_data(name):
     try:

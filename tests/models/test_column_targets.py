@@ -61,6 +61,7 @@ def data_of(y, form=lambda x, y: (x, y)):
     return PeerData.from_tensors(peers, test=(X, y))
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("name", FOR_COLUMNS | FOR_FLAT)
 def test_a_loss_has_the_value_that_its_author_meant(name):
     loss, outputs, y = (FOR_COLUMNS | FOR_FLAT)[name]

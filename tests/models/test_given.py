@@ -112,6 +112,7 @@ ONE_OUTPUT = {
 }
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("name", ONE_OUTPUT)
 def test_one_output_is_judged_by_its_own_threshold(name):

@@ -90,6 +90,7 @@ def assert_trains_as_pytorch(module, data, model=None):
     assert not module._forward_pre_hooks
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_of_samples_trains_as_in_pytorch(form):

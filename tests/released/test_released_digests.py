@@ -50,6 +50,7 @@ def test_an_unchanged_program_keeps_its_digests(outdated):
     assert outdated() == set()
 
 
+@pytest.mark.matrix(cover=(), also=["6", "7"])
 def test_our_models_keep_their_digests_when_they_gain_an_attribute(
     outdated, monkeypatch
 ):
@@ -58,6 +59,7 @@ def test_our_models_keep_their_digests_when_they_gain_an_attribute(
     assert outdated(MODELS.replace("factor=2", "factor=3")) == {"own"}
 
 
+@pytest.mark.matrix(cover=(), also=["6", "7"])
 def test_a_new_field_counts_only_where_the_program_sets_it(outdated, monkeypatch):
     for name in ("ProtocolSupport", "LocalSteps", "ForgetRequest", "PeerData"):
         monkeypatch.setattr(dfl_unlearn, name, with_a_field(getattr(dfl_unlearn, name)))
@@ -74,6 +76,7 @@ def test_our_prose_does_not_count(outdated, monkeypatch):
     assert outdated() == set()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("old", "new", "keys"),
     [

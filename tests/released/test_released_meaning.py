@@ -85,6 +85,7 @@ WITH_MODEL_NORM = ("newton-fisher", "rr-du", "noisy-fine-tune", "one-shot-newton
 MEASURED = [x for x in COMMITTED if x[1].endswith(WITH_MODEL_NORM) and x != RETIRED]
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize(("release", "name"), [x for x in COMMITTED if x != RETIRED])
 def test_a_replay_gives_the_stored_model_or_changes_nothing(release, name):
@@ -191,6 +192,7 @@ def counts(view):
     return dict(zip(rows["protocol"], rows["count"], strict=True))
 
 
+@pytest.mark.matrix(every=2)
 @pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_seed_added_to_a_sweep_is_what_its_release_computed(release):

@@ -52,6 +52,7 @@ def result(request):
     return compare(run, PEER, ["fine-tune", "retrain"])
 
 
+@pytest.mark.matrix(cover=())
 def test_final_scores_have_the_sign_and_unit_of_the_training_curve(result):
     curves, percent = score_curves_on_test_set(result), result.run.score == "accuracy"
     retrained = result["retrain"].reference.history.accuracy[-1].mean()
@@ -72,6 +73,7 @@ def test_the_worst_peer_has_the_worst_score(result):
     assert line.worst == worst(row["value"] for row in rows if row["peer"] >= 0)
 
 
+@pytest.mark.matrix(cover=())
 def test_a_benchmark_shows_the_score_and_its_worst_seed(result):
     score = result.run.score
     table = benchmark(

@@ -120,6 +120,7 @@ def test_a_checkpoint_has_all_that_the_next_round_depends_on(path):
     assert known["arithmetic"]["block_peers"] == 16
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["state.safetensors", "manifest.json"])
 @pytest.mark.parametrize("share", np.linspace(0, 0.999, 12))

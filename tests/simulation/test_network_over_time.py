@@ -100,6 +100,7 @@ def test_a_new_peer_starts_from_its_neighbours_and_changes_no_other_model():
     assert joined.train(2).traffic().messages.tolist() == [8, 16, 24, 32, 44, 56]
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("name", GRADIENT_TRAINERS)
 def test_retraining_repeats_the_joins(name):
     run = trained(SimulationConfig(rounds=2, trainer=trainers.build(name)))

@@ -48,6 +48,7 @@ def only_ids(rows):
     return IDS[rows].float(), Y[rows]
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("form", [pair, flat_items, padding_loader])
 def test_a_run_is_resumed_joined_unlearned_erased_and_opened(form, tmp_path):
     given = {"data": data_of(form), "model": Masked()}

@@ -63,6 +63,7 @@ def test_in_an_epidemic_each_sends_to_s_others_and_takes_the_plain_mean(n, s):
             np.testing.assert_allclose(w, hears / hears.sum(axis=1)[:, None], 1e-12)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.statistical
 @pytest.mark.parametrize(

@@ -91,6 +91,7 @@ ROUNDINGS = {
 }
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("rounding", ROUNDINGS)
 @pytest.mark.parametrize("case", WEIGHTS)
 def test_every_source_gives_the_weights_without_their_rounding(

@@ -44,7 +44,7 @@ def check_against_autograd(data, layers, loss, config, monkeypatch, topology="ri
         np.testing.assert_allclose(value, expected, rtol=1e-9, atol=1e-14)
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(every=5)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "changes",

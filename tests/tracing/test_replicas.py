@@ -79,7 +79,7 @@ CASES = {
 }
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=5)
 @pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("block", [1, 2, 64])
@@ -95,6 +95,7 @@ def test_a_replica_is_the_run_alone_bit_for_bit(name, block):
     assert len({p.numpy().tobytes() for p in together.params}) == 5
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     "kernel", ["loop", "vmap", pytest.param("compiled", marks=needs_a_compiler)]

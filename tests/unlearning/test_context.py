@@ -100,6 +100,7 @@ def with_layer(layer):
     return train(model)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in trainers if name != "least-squares"])
 def test_training_alone_has_the_models_and_costs_of_fine_tune(name, monkeypatch):

@@ -70,6 +70,7 @@ def test_a_seeded_part_of_the_sequences(setting, tmp_path):
     assert checker.counts["claims"] > 20
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("setting", ["table", "random filters", "mini-batches"])
 def test_a_class_is_forgotten_at_a_peer_that_joined(setting, tmp_path):
     player = Player(setting, tmp_path)

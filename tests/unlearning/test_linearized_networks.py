@@ -115,6 +115,7 @@ def test_a_linear_model_has_the_certificate_that_it_had(data):
     assert replace(has, assumptions=rest) == had
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize(
     "curvature", ["lissa", "diag_fisher", "block", "kfac", "local"]
 )

@@ -82,7 +82,7 @@ def by_oracle(run, weights=None):
     return others.get(type(trainer), oracle.walk)(*given)
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=5)
 @pytest.mark.parametrize("faults", [(), pytest.param(LOSSY, marks=pytest.mark.long)])
 @pytest.mark.parametrize("trainer", CASES, ids=named)
 def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, faults):
@@ -108,7 +108,7 @@ def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, fa
     )
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=5)
 @pytest.mark.long
 @pytest.mark.parametrize("restart", ["neighbours", "checkpoint"])
 @pytest.mark.parametrize("trainer", TRAINERS, ids=named)
@@ -167,6 +167,7 @@ def test_the_limiting_case_is_d_sgd(trainer, n, rounds):
     np.testing.assert_allclose(run.state.params, plain.state.params, atol=1e-14)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("trainer", [AsyncGossip(), *TRAINERS[1:3]], ids=named)
 def test_constants_come_to_agree_and_pairs_keep_their_mean(trainer):

@@ -54,6 +54,7 @@ def data():
     return PeerData.load("gaussian-classes", peers=6, seed=0)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("trainer", TRAINERS, ids=named)
 def test_a_run_goes_on_from_a_checkpoint_to_the_same_bits(

@@ -113,6 +113,7 @@ def test_a_step_descends_on_the_augmented_batch():
     torch.testing.assert_close(run.state.params[2], expected)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("model", "kernel", "fields"),

@@ -116,6 +116,7 @@ def test_the_gradient_is_that_of_autocast_for_each_peer(monkeypatch, instruction
         assert (found - expected).norm() < 0.1 * (full - expected).norm()
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "instructions"),

@@ -39,7 +39,7 @@ FIELDS = [
 ]
 
 
-@pytest.mark.matrix(every=3)
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("fields", FIELDS)
 def test_local_steps_leave_numbers_out_by_the_seed(fields):

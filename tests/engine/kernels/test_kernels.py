@@ -286,6 +286,7 @@ def test_images_are_trained_on_as_fractions(kernel):
     agree(a, b)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("kernel", ["stacked", COMPILED])
 def test_kernels_record_the_same_losses_and_gradient_norms(kernel):
     for local in (SETTINGS["several-steps"], SETTINGS["everything"]):

@@ -68,7 +68,7 @@ def both(model, config=CONFIG):
     ]
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=5)
 @pytest.mark.parametrize("reads", ["all", "last", "h", "c"])
 @pytest.mark.parametrize(
     "options",

@@ -347,6 +347,7 @@ def test_the_clock_is_in_the_history_and_in_no_digest(run):
     assert times[1::2] == other.history.simulated_seconds.tolist()
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "protocol",

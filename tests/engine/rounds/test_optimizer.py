@@ -192,6 +192,7 @@ def test_every_peer_takes_the_steps_of_an_optimizer_of_its_own(name):
     torch.testing.assert_close(run.state.params, rows)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("name", OTHERS)
 def test_the_state_of_every_optimizer_is_kept_in_the_folder(name, tmp_path):

@@ -118,6 +118,7 @@ def test_a_stopped_run_goes_on_to_the_same_bits(name, tmp_path):
     assert resume(tmp_path / "run", data=ROWS).digest == clean(JOBS[name]).digest
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "trainer",

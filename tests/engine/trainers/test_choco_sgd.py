@@ -87,6 +87,7 @@ def test_a_common_first_model_need_not_be_sent():
     assert_close(run, first(run))
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     "trainer",

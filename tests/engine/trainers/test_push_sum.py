@@ -80,6 +80,7 @@ def test_it_is_the_iteration_of_the_papers(case):
     np.testing.assert_allclose(run.state.slots["mass"][:, 0], mass, rtol=1e-12)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_influence_is_the_finite_difference_forwards_and_backwards(case):

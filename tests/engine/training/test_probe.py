@@ -50,6 +50,7 @@ def test_the_fastest_kernel_makes_the_run_that_it_would_make_by_name(
         simulate("ring", data, "mlp", CONFIG, folder=tmp_path / "run")
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     "fields",

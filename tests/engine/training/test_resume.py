@@ -128,6 +128,7 @@ def assert_same(a, b):
 # --- the same bits ------------------------------------------------------------
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("name", CONFIGS)
 def test_a_run_that_crashed_ends_as_if_it_never_had(tmp_path, name):

@@ -72,6 +72,7 @@ def small(run, protocol, **options):
     )
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     "protocol", [MODEL, RrDu(epsilon=0.5, hops=4, residual_cap=2.0)]
@@ -373,6 +374,7 @@ def test_one_run_needs_some_canaries(run):
         one_run_audit(run, REQUEST, MODEL)
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("canaries", ["flipped", "aligned", "dirac"])
 def test_canaries_stay_inside_the_data_and_move_the_target_more(run, canaries):

@@ -64,7 +64,7 @@ def stored(case):
     return sorted(case.glob("corrections/*"))
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=4)
 @pytest.mark.parametrize(
     ("base", "settings"),
     [

@@ -198,7 +198,7 @@ def badly_noted(case):
         note.write_text("[")
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("change", [committed, longer, damaged, badly_noted])
 def test_a_changed_case_neither_changes_others_nor_is_taken(tmp_path, trained, change):
     (first,), (second,) = swept(tmp_path / "a", [1]), swept(tmp_path / "b", [2])

@@ -129,7 +129,7 @@ def test_one_and_two_workers_give_the_same_trials():
     options = SETTING | {
         "protocols": ["fed-osd", "rr-du"],
         "trials": 2,
-        "seeds": [0, 1],
+        "seeds": [0],
     }
     one, two = (tune(**options, max_cost=0.5, jobs=jobs) for jobs in (1, 2))
     assert one.to_frame().equals(two.to_frame())

@@ -46,6 +46,7 @@ def test_all_figures_are_drawn_and_hostile_texts_stay_texts(page):
     assert page.js("document.querySelector('h1').textContent") == (f"Sweep {HOSTILE}")
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize(("width", "columns"), [(1280, 3), (390, 1)])
 def test_panels_fit_the_window_and_do_not_overlap(browser, tmp_path, width, columns):
     file = write_report(recovery_sweep(tmp_path / "made"), tmp_path / "report.html")

@@ -57,6 +57,7 @@ def test_figures_are_saved_under_their_names_in_every_format(view, tmp_path):
     )
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("format", ["png", "svg", "pdf"])
 def test_equal_figures_give_equal_bytes(view, format):

@@ -180,6 +180,7 @@ def test_even_ratios_stand_on_a_logarithmic_scale(values, kind):
     assert choose_axis_scale(values).kind == kind
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("plot", ["privacy", "front", "lines", "heat"])
 def test_figures_fit_a_column_with_letters_of_a_readable_size(privacy, networks, plot):
     figure = {
@@ -217,6 +218,7 @@ def test_what_the_data_can_feed_is_saved(privacy, networks, tmp_path):
     }
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("format", ["png", "svg", "pdf"])
 def test_equal_sweeps_give_equal_bytes(privacy, format):

@@ -31,6 +31,7 @@ def run():
     return trained("usual", network="server")
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("sizes", "weighting", "equal"),

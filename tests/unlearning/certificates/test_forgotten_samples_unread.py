@@ -62,6 +62,7 @@ class Logarithm(nn.Linear):
         return super().forward(x.log())
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("request_", [SOME, PEER], ids=["samples", "peer"])
 @pytest.mark.parametrize(
     ("module", "kernel", "batch_size", "value"),

@@ -119,7 +119,7 @@ def same_release(other, outcome):
     return replace(other, state=state).as_run()
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=5)
 @pytest.mark.long
 @pytest.mark.parametrize("refused", [False, True], ids=["", "after a refusal"])
 @pytest.mark.parametrize("policy", ["published_state", "secret_state"])

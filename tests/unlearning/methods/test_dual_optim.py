@@ -54,6 +54,7 @@ def test_each_objective_has_its_own_optimizer():
     assert outcome.cost.optimizer_floats == 3 * len(task.params)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("base", BASES)
 def test_two_states_are_not_one(base):

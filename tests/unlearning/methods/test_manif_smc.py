@@ -93,6 +93,7 @@ def test_the_steps_are_the_oracles(variant, margin, normalize, task):
     np.testing.assert_allclose(outcome.trace["margin"], margins, rtol=1e-6, atol=1e-9)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("fields", "same"),

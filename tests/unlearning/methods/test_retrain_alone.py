@@ -31,6 +31,7 @@ def engine_retrained(run, rows=ROWS):
     return retrain(run, run.data.without(request)).state.params[0]
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "local",

@@ -16,6 +16,7 @@ HEAVY = LocalOptimizer(learning_rate=0.05, momentum=0.9, weight_decay=0.1)
 ADAMW = LocalOptimizer(kind="adamw", learning_rate=0.01, weight_decay=0.1)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("ratio", [0.1, 0.5, 0.77])
 @pytest.mark.parametrize(

@@ -152,6 +152,7 @@ def test_an_ensemble_of_other_fields_is_not_taken_up(run):
     assert torch.equal(outcome.params, act(other, without(task)).params)
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("steps", [0, 1, 11, 12, 30, 43])
 def test_a_budget_leaves_stages_for_later(run, steps):
     task = prepared(TWO_BY_THREE, run, sorted([place(0, 0, 0), place(1, 1, 0)]))

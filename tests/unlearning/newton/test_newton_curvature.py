@@ -73,6 +73,7 @@ def assumption(certificate, name):
 # --- claims ------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @every_surrogate
 def test_a_convex_model_is_certified_once_the_measured_bound_meets_the_cap(
@@ -96,6 +97,7 @@ def test_a_convex_model_is_certified_once_the_measured_bound_meets_the_cap(
     assert bound <= 0.05
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @every_surrogate
 def test_a_missed_cap_releases_nothing(convex, curvature):

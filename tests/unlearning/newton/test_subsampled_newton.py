@@ -211,6 +211,7 @@ def test_the_two_solvers_do_not_share_their_noise(forced):
     assert difference > present.info["noise_norm"]
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("protocol", ["newton-fisher", "fast-retrain"])
 @pytest.mark.parametrize("release", [VERSION_0_3, VERSION_0_4, RELEASE])

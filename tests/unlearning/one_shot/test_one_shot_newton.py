@@ -223,6 +223,7 @@ def test_the_certificate_lists_the_statistics_as_exposure(model):
 # The exact variant.
 
 
+@pytest.mark.matrix(every=3)
 @every_request
 @pytest.mark.parametrize("classes", [0, 2, 3])
 def test_a_ridge_head_is_bitwise_the_retrained_one(kind, classes):
@@ -237,6 +238,7 @@ def test_a_ridge_head_is_bitwise_the_retrained_one(kind, classes):
     assert not outcome.ledger.entries
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("per_class", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_so_it_is_after_any_sequence_of_requests(per_class, dtype):
@@ -422,6 +424,7 @@ def test_parameters_of_other_layers_stay_and_are_named(no_noise):
 # Run folders.
 
 
+@pytest.mark.matrix(cover=())
 @every_model
 def test_a_commit_keeps_the_reduced_statistics_and_no_others(model, tmp_path):
     simulate("ring", *settings(model), folder=tmp_path / "run")
@@ -441,6 +444,7 @@ def test_a_commit_keeps_the_reduced_statistics_and_no_others(model, tmp_path):
     assert later.state.params.equal(expected.state.params)
 
 
+@pytest.mark.matrix(cover=())
 @every_model
 @pytest.mark.usefixtures("step_passes")
 def test_a_lost_state_is_replayed_with_its_statistics(model, tmp_path):

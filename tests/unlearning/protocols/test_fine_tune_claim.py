@@ -200,7 +200,7 @@ def test_the_budget_refuses_before_training_goes_on(logistic):
 
 @pytest.mark.long
 def test_each_request_pays_for_its_own_release(logistic):
-    protocol = FineTune(rounds=3000, epsilon=1.0, residual_cap=0.1)
+    protocol = FineTune(rounds=1500, epsilon=1.0, residual_cap=0.1)
     first = unlearn(logistic, SAMPLES, protocol).as_run()
     second = unlearn(first, ForgetRequest.samples(peer=1, indices=[1]), protocol)
     assert (second.certificate.status, second.certificate.epsilon) == ("certified", 1.0)

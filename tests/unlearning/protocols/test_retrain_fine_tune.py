@@ -116,6 +116,7 @@ def test_fine_tuning_is_more_rounds_on_what_is_kept(run):
 FALLING = LocalSteps(batch_size=5, learning_rate=0.4, lr_steps=((10, 0.5), (18, 0.1)))
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize(
     ("local", "protocol", "rates"),
     [

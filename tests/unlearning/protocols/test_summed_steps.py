@@ -149,6 +149,7 @@ def test_an_attempt_is_resumed_and_replayed_with_its_solver(
     def killed(*_):
         raise KeyboardInterrupt
 
+    monkeypatch.setattr(plan, "_least_steps", lambda run: 3)
     memory, summed = trained(nn.BatchNorm1d(8), nn.Dropout(0.3)), begun == "summed"
     run = memory.save(tmp_path)
     with monkeypatch.context() as patch:

@@ -224,6 +224,7 @@ RECIPES = {
 }
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.long
 @pytest.mark.parametrize("recipe", RECIPES)
 @pytest.mark.parametrize("build", [softmax, mlp])

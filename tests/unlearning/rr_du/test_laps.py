@@ -128,6 +128,7 @@ def test_a_note_counts_the_missed_peers_and_its_remedy_works(protocol, tmp_path)
     assert "the token took no step" in str(compare(run, REQUEST, [protocol(hops=40)]))
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.long
 @pytest.mark.parametrize("peers", [100, 400])
 def test_all_classes_are_learned_where_neighbours_hold_the_same(peers):

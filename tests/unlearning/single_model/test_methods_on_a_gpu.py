@@ -65,6 +65,7 @@ def unlearned(method, run, **changes):
     return method.unlearn(replace(task, **changes), RngTree(0))
 
 
+@pytest.mark.matrix(every=3)
 @pytest.mark.parametrize("name", METHODS)
 def test_a_method_follows_the_device_of_the_run(monkeypatch, run, name):
     expected = unlearned(METHODS[name], run)

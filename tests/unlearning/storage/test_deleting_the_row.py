@@ -204,6 +204,7 @@ def test_coalesced_classes_of_single_peers_leave_the_statistics():
     assert distance(retrained, train(rest, classes=classes)) < 1e-6
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("protocol", ["retrain", "fast-retrain", "fine-tune"])
 def test_each_model_is_scored_under_its_own_statistics(tmp_path, protocol):
     table = visits()

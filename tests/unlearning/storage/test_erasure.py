@@ -72,6 +72,7 @@ def different(one, other):
     return {name for name in one | other if one.get(name) != other.get(name)}
 
 
+@pytest.mark.matrix(cover=())
 @pytest.mark.parametrize(
     ("model", "protocol", "options"),
     [
@@ -175,7 +176,7 @@ def same_data(one, other):
         assert torch.equal(ours.labels, theirs.labels)
 
 
-@pytest.mark.matrix(every=2)
+@pytest.mark.matrix(every=5)
 @pytest.mark.parametrize("edit", ["deleted", "overwritten", "all deleted", "unchanged"])
 @pytest.mark.parametrize("forget", ["samples", "peer", "leave", "unassigned"])
 def test_the_run_goes_on_after_the_forgotten_rows_left_the_file(tmp_path, forget, edit):
