@@ -9,7 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -225,7 +225,9 @@ def write_results(
         for kind in sorted(set(report.figures) - set(still)) if traceable else ():
             from dfl_unlearn.reporting.plots.influence_animation import animate
 
-            animate(view, figures / f"influence.{kind}")
+            # It shows the trace of the report's other figures, and measures no other.
+            trace = replace(view.influence(), topology=view.topology)
+            animate(trace, figures / f"influence.{kind}")
     if not report.html:
         return None
     from dfl_unlearn.reporting.report import write_report

@@ -34,7 +34,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Literal, get_args
 
 import numpy as np
@@ -86,6 +86,7 @@ from dfl_unlearn.tracing.derivative_by_trainer import (
     round_derivative_of,
 )
 from dfl_unlearn.tracing.influence_trace import (
+    Horizon,
     InfluenceMode,
     InfluenceTrace,
     best_trace,
@@ -118,6 +119,7 @@ def track_influence(
     *,
     every: int = 1,
     vectors: bool = False,
+    rounds: Horizon = None,
 ) -> InfluenceTrace:
     """Trace how the influence of some data spread during training.
 
@@ -133,6 +135,7 @@ def track_influence(
         every: Rounds between trace entries for ``exact`` and ``leave_out``; the last
             round is always included.
         vectors: Whether these two modes store the vectors as well as their norms.
+        rounds: Where the trace ends, as for ``influence``.
 
     Returns:
         The trace; exactly 0 where no message can have carried the data.
@@ -156,13 +159,14 @@ def track_influence(
     validate.one_of(get_args(InfluenceMode), mode=mode)
     validate.integer(every=every, at_least=1)
     validate.of_type(bool, vectors=vectors)
+    check_horizon(rounds)
     chosen = TracedSamples(run, what)
     if run.carried_out and run.record is None:
         if vectors or not exactly_removed_peers(run).issuperset(chosen.owners):
             raise untraceable(run, chosen.source)
-        return zero_trace(run, chosen.source, every)
+        return zero_trace(run, chosen.source, every).until(rounds)
     if mode == "norm_bound" or mode == "mixing_power":
-        return _trace_from_record(run, what, chosen, mode)
+        return _trace_from_record(run, what, chosen, mode).until(rounds)
     if mode == "exact":
         check_differentiable(run)
     replay = replay_of(run)
@@ -170,7 +174,15 @@ def track_influence(
     influence_trace_memory(run, kept=kept).check()
     with limited_threads(run.config.threads):
         follow = _exact_trace if mode == "exact" else leave_out_distance_trace
-        return follow(replay, chosen, every, vectors)
+        return follow(replay, chosen, every, vectors, rounds)
+
+
+def check_horizon(rounds: Horizon) -> None:
+    """Reject anything but None, ``arrival`` and a positive number of rounds."""
+    if isinstance(rounds, str):
+        validate.one_of(("arrival",), rounds=rounds)
+    elif rounds is not None:
+        validate.integer(rounds=rounds, at_least=1, why="the last round to trace")
 
 
 def _trace_from_record(
@@ -273,19 +285,23 @@ def mixing_of(
 
 
 def _exact_trace(
-    replay: Replay, chosen: TracedSamples, every: int, vectors: bool
+    replay: Replay,
+    chosen: TracedSamples,
+    every: int,
+    vectors: bool,
+    rounds: Horizon = None,
 ) -> InfluenceTrace:
     recursion = build_round_derivative(replay, chosen)
 
-    def changes() -> Iterator[tuple[PeerState, Tensor]]:
+    def changes(states: Iterator[PeerState]) -> Iterator[tuple[PeerState, Tensor]]:
         change = recursion.start(replay.initial)
-        for before, after in pairwise(
-            _states_from(replay, replay.initial, replay.rounds)
-        ):
+        for before, after in pairwise(chain([replay.initial], states)):
             change = recursion.forward(before.round, before, after, change)
             yield after, change.params
 
-    return replay.trace(chosen, "exact", changes(), every=every, vectors=vectors)
+    return replay.trace(
+        chosen, "exact", changes, every=every, vectors=vectors, rounds=rounds
+    )
 
 
 def _states_from(replay: Replay, start: PeerState, rounds: int) -> Iterator[PeerState]:
@@ -327,6 +343,11 @@ def training_influence(run: TrainedRun, source: int) -> InfluenceTrace:
             _LOG.debug("no %s influence: %s", mode, error)
         except (ReplayDivergedError, NumericalError) as error:
             _LOG.warning("no %s influence: %s", mode, error)
+    return estimated_influence(run, source)
+
+
+def estimated_influence(run: TrainedRun, source: int) -> InfluenceTrace:
+    """Return the norm bound if it is not vacuous, and otherwise the mixing power."""
     if run.record is None:
         return next(mixing_power_traces(run, [source], run.config.rounds))
     try:
@@ -533,16 +554,23 @@ def leave_out(
 
 
 def leave_out_distance_trace(
-    replay: Replay, chosen: TracedSamples, every: int, vectors: bool
+    replay: Replay,
+    chosen: TracedSamples,
+    every: int,
+    vectors: bool,
+    rounds: Horizon = None,
 ) -> InfluenceTrace:
     """Return each model's distance to a training without the traced samples."""
     other = replay_of(_drop_traced_samples(replay.run, chosen))
-    both = (one.states(replay.initial, replay.rounds) for one in (replay, other))
-    changes = (
-        (state, state.params.double() - without.params)
-        for state, without in zip(*both, strict=True)
+
+    def changes(states: Iterator[PeerState]) -> Iterator[tuple[PeerState, Tensor]]:
+        without = other.states(replay.initial, replay.rounds)
+        for state in states:
+            yield state, state.params.double() - next(without).params
+
+    return replay.trace(
+        chosen, "leave_out", changes, every=every, vectors=vectors, rounds=rounds
     )
-    return replay.trace(chosen, "leave_out", changes, every=every, vectors=vectors)
 
 
 def _drop_traced_samples(run: TrainedRun, chosen: TracedSamples) -> TrainedRun:

@@ -25,7 +25,7 @@ Three functions use only the topology: ``first_contact`` (the light cone),
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
@@ -53,6 +53,9 @@ from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.tracing.reach_time_summary import Reach
 
 InfluenceMode = Literal["exact", "norm_bound", "mixing_power", "leave_out"]
+Horizon = int | Literal["arrival"] | None
+"""A trace's last round; or that by which each peer has held ``ARRIVED``; or all."""
+ARRIVED = 0.5  # of the uniform share
 Form = Literal["atc", "cta"]
 
 _SOURCES = 64  # sources propagated together, so that they fit the cache
@@ -76,6 +79,7 @@ class InfluenceTrace:
         vectors: The derivatives themselves, shape ``(T', N, P)`` float64, or None.
         labels: The peers' display names; if empty, their indices are used.
         topology: The graph, which figures of the trace need; or None.
+        partial: Whether it ends before the last round of training.
     """
 
     source: int
@@ -87,6 +91,7 @@ class InfluenceTrace:
     vectors: NDArray[np.float64] | None = None
     labels: tuple[str, ...] = ()
     topology: Topology | None = None
+    partial: bool = False
 
     def __repr__(self) -> str:
         """Return the source, mode and size of the trace."""
@@ -94,6 +99,20 @@ class InfluenceTrace:
         return (
             f"InfluenceTrace(of peer {self.source}, {self.mode}, {rounds} rounds, "
             f"{peers} peers)"
+        )
+
+    def until(self, rounds: Horizon) -> "InfluenceTrace":
+        """Return the trace up to a round, or up to ``reach().half``."""
+        last = self.reach().half if rounds == "arrival" else rounds
+        if last is None or last >= self.rounds[-1]:
+            return self
+        count = max(1, int((self.rounds <= last).sum()))
+        return replace(
+            self,
+            rounds=self.rounds[:count],
+            norms=self.norms[:count],
+            vectors=None if self.vectors is None else self.vectors[:count],
+            partial=True,
         )
 
     def shares(self) -> NDArray[np.float64]:
@@ -139,7 +158,7 @@ class InfluenceTrace:
         everybody = tenth = half = None
         if reached.all():
             everybody = int(self.rounds[touched.argmax(axis=0).max()])
-            lasts = (self.front(part)[members].max() for part in (0.1, 0.5))
+            lasts = (self.front(part)[members].max() for part in (0.1, ARRIVED))
             tenth, half = (int(t) if np.isfinite(t) else None for t in lasts)
         source = self.source
         return Reach(
@@ -151,6 +170,7 @@ class InfluenceTrace:
             peers=touched.shape[1],
             rounds=int(self.rounds.max(initial=0)),
             mode=self.mode,
+            partial=self.partial,
         )
 
     def effective_spread(self) -> NDArray[np.float64]:

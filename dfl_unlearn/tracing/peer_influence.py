@@ -8,14 +8,22 @@ from dfl_unlearn._core.peer_names import format_peer, resolve_peer
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnknownPeerError
 from dfl_unlearn.tracing.after_requests import REMEDY, exactly_removed_peers
-from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
-from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.asked_influence import asked_influence
+from dfl_unlearn.tracing.exact_influence import (
+    check_horizon,
+    track_influence,
+)
+from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, InfluenceTrace
 
 _LOG = logging.getLogger(__name__)
 
 
 def influence(
-    run: TrainedRun, peer: int | str, *, mode: InfluenceMode | None = None
+    run: TrainedRun,
+    peer: int | str,
+    *,
+    mode: InfluenceMode | None = None,
+    rounds: Horizon = None,
 ) -> InfluenceTrace:
     """Return how a peer's data spread through the network during training.
 
@@ -23,8 +31,11 @@ def influence(
         run: The trained run.
         peer: The peer's index, or its name in the graph.
         mode: ``exact`` differentiates training, ``leave_out`` trains without the peer's
-            data, ``norm_bound`` and ``mixing_power`` are estimates. None selects the
-            most accurate mode that is cheap, as the plots do.
+            data, ``norm_bound`` and ``mixing_power`` are estimates. None measures, as
+            the plots do, unless that would take over a CPU minute or the run has no
+            record; it then estimates, with a warning.
+        rounds: The last round to trace, or ``arrival`` for ``reach().half``. Fewer
+            rounds cost less. None traces all.
 
     Returns:
         The influence on every peer in every round; ``reach()`` summarizes it. It is
@@ -42,6 +53,7 @@ def influence(
         ('exact', (2, 4))
     """
     validate.of_type(TrainedRun, why="e.g. simulate(...) or load_run(folder)", run=run)
+    check_horizon(rounds)
     source = resolve_peer(peer, run.topology.labels)
     has_left = source in run.topology.left
     if has_left and source not in exactly_removed_peers(run):
@@ -51,9 +63,9 @@ def influence(
             f"from before it left; {REMEDY}"
         )
     if mode is None or has_left:
-        trace = best_influence(run, source)
+        trace = asked_influence(run, source, rounds)
     else:
-        trace = track_influence(run, source, mode)
+        trace = track_influence(run, source, mode, rounds=rounds)
     if run.carried_out and trace.mode == "mixing_power":
         _LOG.warning(
             "this estimate is for training on the present graph, without the steps of "

@@ -16,7 +16,7 @@ class Reach:
     """The rounds by which a peer's influence had reached every peer.
 
     A uniform share is 1/N of the total influence on all N peers. A round is None if
-    training ended first.
+    the trace ended first.
 
     Attributes:
         who: The source, e.g. ``"peer 7"``.
@@ -27,6 +27,7 @@ class Reach:
         peers: N.
         rounds: The last round of the trace.
         mode: How the influence was measured, as in ``InfluenceTrace``.
+        partial: Whether training went on after the trace's last round.
 
     Example:
         >>> from dfl_unlearn import PeerData, influence, simulate
@@ -44,16 +45,21 @@ class Reach:
     peers: int
     rounds: int
     mode: str
+    partial: bool = False
 
     def __str__(self) -> str:
         """Return the rounds in words, and mark estimates as such."""
         start, how = f"The influence of {self.who} reached", MEASURED[self.mode]
         end = f"by the last round ({self.rounds})"
+        limit = ""
+        if self.partial:
+            end = f"by the last traced round ({self.rounds})"
+            limit = f" in the first {self.rounds} rounds"
         if self.everybody is None:
             return f"{start} {self.reached} of {self.peers} peers {end}{how}."
         half = f"{50 / self.peers:.3g} %, half of the average share"
         later = (
-            f"Some peers' shares stayed below {half}"
+            f"Some peers' shares stayed below {half}{limit}"
             if self.half is None
             else f"By round {self.half}, every peer's share had reached at least {half}"
         )

@@ -28,6 +28,11 @@ def save_influence(run: TrainedRun, trace: InfluenceTrace) -> Path:
             "run: must have a folder to store influence in, got a run in memory; "
             "call run.save(path) first"
         )
+    if trace.partial:
+        raise InvalidArgumentError(
+            "trace: must cover all rounds to be stored, got one that ends after round "
+            f"{trace.rounds[-1]}; trace again without rounds"
+        )
     folder = RunFolder(run.folder)
     arrays = {
         "rounds": trace.rounds,

@@ -5,7 +5,7 @@ bitwise identical to the run, or within a tolerance on another platform (see
 ``simulation.folder.cross_platform_tolerance``). This is verified on the final state.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 import numpy as np
@@ -35,7 +35,12 @@ from dfl_unlearn.simulation.folder.cross_platform_tolerance import (
     report_tolerance,
 )
 from dfl_unlearn.topology.graph import TopologySchedule
-from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.influence_trace import (
+    ARRIVED,
+    Horizon,
+    InfluenceMode,
+    InfluenceTrace,
+)
 
 CHUNK_PEERS = 16  # as in local training
 
@@ -57,6 +62,14 @@ class LocalStep:
     rates: NDArray[np.float64]
     scale: NDArray[np.float64]
     decay: NDArray[np.float64]
+
+
+def next_recorded_round(run: TrainedRun, first: int) -> int:
+    """Return the first round from ``first`` on with a checkpoint, or else the last."""
+    if run.record is None:
+        return run.config.rounds
+    later = (t for t in run.record.checkpoints if t >= first)
+    return min(later, default=run.record.rounds)
 
 
 class Replay:
@@ -134,50 +147,73 @@ class Replay:
         self,
         chosen: "TracedSamples",
         mode: InfluenceMode,
-        changes: Iterable[tuple[PeerState, Tensor]],
+        follow: Callable[[Iterator[PeerState]], Iterable[tuple[PeerState, Tensor]]],
         *,
         every: int,
         vectors: bool,
+        rounds: Horizon = None,
     ) -> InfluenceTrace:
-        """Build the trace of a perturbation over all rounds of the replay.
+        """Build the trace of a perturbation over the first rounds of the replay.
 
-        ``changes`` yields each round's state and perturbation, ``(N, P)`` float64.
+        Given the replay's states, ``follow`` yields each with its perturbation,
+        ``(N, P)`` float64.
         """
-        kept, norms, rows = [], [], []
-        for state, change in changes:
-            if state.round % every == 0 or state.round == self.rounds:
-                kept.append(state.round)
-                norms.append(torch.linalg.vector_norm(change, dim=1).numpy())
-                if vectors:
-                    rows.append(change.numpy())
-        self.check_final_state(state)
         topology = self.run.topology
+        hops = np.min([topology.hops(owner) for owner in chosen.owners], axis=0)
+        waiting, members = hops >= 0, np.count_nonzero(hops >= 0)
+        last = self.rounds
+        if rounds is not None and rounds != "arrival":
+            last = min(rounds, last)
+        states = self.states(self.initial, next_recorded_round(self.run, last))
+        kept, norms, rows = [], [], []
+        for state, change in follow(states):
+            if state.round % every and state.round != last:
+                continue
+            kept.append(state.round)
+            norms.append(torch.linalg.vector_norm(change, dim=1).numpy())
+            if vectors:
+                rows.append(change.numpy())
+            if rounds == "arrival" and norms[-1].any():
+                waiting &= norms[-1] / norms[-1].sum() < ARRIVED / members
+            if state.round == last or not waiting.any():
+                break
+        # Only a recorded state can confirm the replay, so training goes on to the next.
+        checked = next_recorded_round(self.run, state.round)
+        while state.round < checked:
+            state = next(states)
+        self.check_final_state(state)
         return InfluenceTrace(
             source=chosen.source,
             mode=mode,
             rounds=np.array(kept, dtype=np.int64),
             norms=np.array(norms),
-            hops=np.min([topology.hops(owner) for owner in chosen.owners], axis=0),
+            hops=hops,
             vacuous=np.zeros(topology.n, dtype=bool),
             vectors=np.array(rows) if vectors else None,
+            partial=kept[-1] < self.rounds,
         )
 
     def check_final_state(self, state: PeerState) -> None:
-        """Verify a state against the run's own, if both are of the same round."""
+        """Verify a state against the run's own or its checkpoint of that round."""
         run = self.run
+        stored: Tensor | None = run.state.params
         if state.round != run.state.round:
+            stored = (
+                None if run.record is None else run.record.checkpoints.get(state.round)
+            )
+        if stored is None:
             return  # the run was trained further elsewhere
-        if torch.equal(state.params, run.state.params):
+        if torch.equal(state.params, stored):
             return
         within = ""
         if not replays_bitwise(run.info.get(PLATFORMS, ()), run.info):
-            if relative_distance(state.params, run.state.params) <= TOLERANCE:
+            if relative_distance(state.params, stored) <= TOLERANCE:
                 report_tolerance(run.folder)
                 return
             within = f" to within {TOLERANCE:g} of its norm"
-        wrong = (state.params != run.state.params).any(dim=1)
+        wrong = (state.params != stored).any(dim=1)
         peer = int(wrong.nonzero()[0])
-        off = float((state.params - run.state.params).abs().max())
+        off = float((state.params - stored).abs().max())
         raise ReplayDivergedError(
             "run: a replay must end in the run's state after round "
             f"{state.round}{within}, got a different state at {int(wrong.sum())} peers "

@@ -120,7 +120,9 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     log_axis(axes, "x")
     axes.set_xlabel("round")
     borders = np.flatnonzero(np.diff(trace.hops[order])) + 1
-    for border in borders if len(borders) <= _ROW_LABELS else ():
+    # A white line would hide a thin band, and white means that a peer was not reached.
+    is_thick = np.diff([0, *borders, len(order)]) >= len(order) / _ROW_LABELS
+    for border in borders[is_thick[:-1] & is_thick[1:]]:
         axes.axhline(float(border), color="white", linewidth=1.2)
     _label_rows(axes, names, trace, order)
     title = trace_title(trace, "influence of peer {} on every peer", labels)

@@ -32,7 +32,10 @@ from dfl_unlearn.reporting.plots.paper.figure import (
 )
 from dfl_unlearn.reporting.plots.paper.missing_glyphs import reporting_missing_glyphs
 from dfl_unlearn.reporting.plots.paper.size_and_font import FigureSpec
-from dfl_unlearn.reporting.plots.resolve_arguments import as_influence_view
+from dfl_unlearn.reporting.plots.resolve_arguments import (
+    as_influence_view,
+    last_plotted_round,
+)
 from dfl_unlearn.reporting.plots.topology import (
     check_rounds,
     influence_colorbar,
@@ -44,6 +47,7 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
     panels_by_round,
     unlearning_panels,
 )
+from dfl_unlearn.reporting.results.figure_data.user_selection import measuring_view
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.topology.graph import Topology
@@ -137,6 +141,8 @@ def animate(
                 "name one protocol of a comparison, or give the result of unlearn"
             )
         return _write_protocol(view, metric, path, sheet, rounds, frames, seconds)
+    if isinstance(view, ResultsView):
+        view = measuring_view(view, last_plotted_round(rounds))
     return _write_animation(
         view.topology, view.influence(), path, sheet, rounds, frames, seconds
     )

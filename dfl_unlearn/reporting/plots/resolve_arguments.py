@@ -3,6 +3,8 @@
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from operator import index
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +24,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_filters import where_with_p
 from dfl_unlearn.reporting.results.figure_data.training import label_by_trainer
 from dfl_unlearn.reporting.results.figure_data.user_selection import (
     TraceView,
+    measuring_view,
     view_with_protocols,
     view_with_source,
 )
@@ -98,6 +101,13 @@ def as_influence_view(
     return view.focused(peer, positions)
 
 
+def last_plotted_round(rounds: Any) -> int | None:
+    """Return the last of a figure's rounds; None if it is to choose or reject them."""
+    with suppress(TypeError, ValueError):
+        return max(1, *map(index, rounds))
+    return None
+
+
 def _refuse(source: str, remedy: str, **arguments: object) -> None:
     for key, value in arguments.items():
         if value is not None:
@@ -136,10 +146,11 @@ def resolve_drawing_function(
         draw = draw_accuracy_of_runs if name == "accuracy" else draw_accuracy_vs_bytes
         _check_options(draw, name or "accuracy-bytes", options)
         return lambda figure: draw(runs, figure)
+    last = last_plotted_round(options.get("rounds"))
     if name == "topology" and _lists_networks(source):
         _refuse("several topologies", "leave it out", protocols=protocols)
         _check_options(draw_topologies, name, options)
-        views = _views_by_name(source, peer, positions, mode)
+        views = _views_by_name(source, peer, positions, mode, last)
         return lambda figure: draw_topologies(views, figure, **options)
     view = as_influence_view(source, peer, positions, mode, protocols)
     entry: Callable[..., None]
@@ -159,6 +170,10 @@ def resolve_drawing_function(
             "comparison" if view.outcomes else "topology"
         )
         entry = plots.get(name)
+        if name in (*APP_PLOTS, "influence-front"):
+            view = measuring_view(
+                view, "arrival" if name == "influence-front" else last
+            )
     else:
         name = name or APP_PLOTS[0]
         validate.one_of(APP_PLOTS, name=name)
@@ -179,6 +194,7 @@ def _views_by_name(
     peer: int | str | None,
     positions: Positions | None,
     mode: InfluenceMode | None,
+    last: int | None,
 ) -> dict[str, InfluenceView]:
     """Return the views by the keys of a mapping, or else by their topologies' names."""
     views: list[InfluenceView] = []
@@ -189,7 +205,9 @@ def _views_by_name(
                 "source: must be runs or traces for 'topology', got a sweep; give the "
                 "folders of its cases"
             )
-        views.append(view)
+        views.append(
+            measuring_view(view, last) if isinstance(view, ResultsView) else view
+        )
     names = [view.topology.name or f"topology {k}" for k, view in enumerate(views, 1)]
     names = list(map(str, sources)) if isinstance(sources, Mapping) else names
     return dict(zip(number_repeated_names(names), views, strict=True))

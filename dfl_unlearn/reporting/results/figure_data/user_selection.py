@@ -11,8 +11,9 @@ from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.positions import Positions
+from dfl_unlearn.tracing.asked_influence import asked_influence
 from dfl_unlearn.tracing.exact_influence import track_influence
-from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, InfluenceTrace
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -37,6 +38,38 @@ class FocusedView(ResultsView):
         if self.mode is not None and source not in self._trace_cache:
             self._trace_cache[source] = track_influence(self.run, source, self.mode)
         return super()._cached_trace(source)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class MeasuringView(FocusedView):
+    """The view for a figure of influence that a user asks for, up to ``rounds``."""
+
+    rounds: Horizon
+
+    def _cached_trace(self, source: int) -> InfluenceTrace:
+        kept = self._trace_cache
+        if source not in kept and self.mode is None:
+            kept[source] = asked_influence(self.run, source, self.rounds)
+        elif source not in kept and self.mode is not None:
+            kept[source] = track_influence(
+                self.run, source, self.mode, rounds=self.rounds
+            )
+        return kept[source]
+
+
+def measuring_view(view: ResultsView, rounds: Horizon) -> ResultsView:
+    """Return the view that measures its influence, unless it has done so already."""
+    new = MeasuringView(
+        **{field.name: getattr(view, field.name) for field in fields(ResultsView)},
+        chosen=chosen_peer(view),
+        network=view.topology,
+        mode=view.mode if isinstance(view, FocusedView) else None,
+        rounds=rounds,
+    )
+    traces = vars(view).get("_trace_cache", {}).items()
+    measured = {k: x for k, x in traces if x.mode in ("exact", "leave_out")}
+    vars(new)["_trace_cache"] = measured
+    return new
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,0 +1,127 @@
+"""The influence that a user asks for: measured, unless that takes over a minute.
+
+Reports keep the cheaper ``best_influence``. The choice counts operations and never
+reads a clock, so it is the same on every machine.
+"""
+
+import logging
+
+import numpy as np
+import torch
+
+from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
+from dfl_unlearn.engine.trainers.interface import optional_method
+from dfl_unlearn.errors import (
+    MissingRecordError,
+    NumericalError,
+    ReplayDivergedError,
+    ResourceError,
+    UnsupportedModelError,
+)
+from dfl_unlearn.models.ridge import RidgeHead
+from dfl_unlearn.simulation.simulator import samples_per_round
+from dfl_unlearn.tracing.derivative_by_trainer import nondifferentiable_reason
+from dfl_unlearn.tracing.exact_influence import (
+    affordable_replay_mode,
+    best_influence,
+    estimated_influence,
+    mixing_power_traces,
+    track_influence,
+)
+from dfl_unlearn.tracing.influence_trace import Horizon, InfluenceMode, InfluenceTrace
+from dfl_unlearn.tracing.replay_with_peer_joins import replayable_rounds
+from dfl_unlearn.tracing.save_traces import load_influence
+from dfl_unlearn.tracing.state_reconstruction import next_recorded_round
+
+_LOG = logging.getLogger(__name__)
+
+_MOST_SECONDS = 60.0
+# CPU seconds for one step of one peer, and for each product of its forward pass.
+_STACKED = 2e-5, 1e-10
+_TANGENT = 1e-4, 1.1e-9
+_MODULE = 5e-4, 2e-10
+
+
+def asked_influence(run: TrainedRun, source: int, rounds: Horizon) -> InfluenceTrace:
+    """Return a peer's measured influence; else an estimate, with a warning."""
+    foreign = "steps" in deviations_from_dsgd(run.config)
+    foreign |= optional_method(run.config.trainer, "backend") is not None
+    # Without the only peer that has samples, no training is left to compare with.
+    is_only_owner = run.data.retained[source] == run.data.retained.sum()
+    if (
+        run.carried_out
+        or foreign
+        or (is_only_owner and _measuring_mode(run) != "exact")
+    ):
+        return best_influence(run, source).until(rounds)
+    if (stored := load_influence(run, source)) is not None:
+        return stored.until(rounds)
+    reason = "the run has no record of its training; train with record=RecordPlan()"
+    if replayable_rounds(run) is not None:
+        mode = _measuring_mode(run)
+        seconds = _measuring_seconds(run, mode, _rounds_needed(run, source, rounds))
+        reason = (
+            f"measuring it would take about {seconds:.0f} CPU seconds; pass "
+            f"mode={mode!r} to measure it, or ask for fewer rounds"
+        )
+        # A run that a report measures gets the report's mode.
+        modes = [
+            affordable_replay_mode(run),
+            mode if seconds <= _MOST_SECONDS else None,
+        ]
+        for each in filter(None, dict.fromkeys(modes)):
+            try:
+                return track_influence(run, source, each, rounds=rounds)
+            except (
+                MissingRecordError,
+                NumericalError,
+                ReplayDivergedError,
+                ResourceError,
+                UnsupportedModelError,
+            ) as error:
+                reason = f"mode={each!r} failed: {error}"
+    peer = format_peer(run.topology.labels, source)
+    _LOG.warning("the influence of %s is only estimated, since %s", peer, reason)
+    return estimated_influence(run, source).until(rounds)
+
+
+def _measuring_mode(run: TrainedRun) -> InfluenceMode:
+    """Return ``exact`` if the derivative has closed forms, else ``leave_out``."""
+    has_closed_forms = run.model.perceptron is not None
+    is_differentiable = not nondifferentiable_reason(run)
+    return "exact" if has_closed_forms and is_differentiable else "leave_out"
+
+
+def _rounds_needed(run: TrainedRun, source: int, rounds: Horizon) -> int:
+    """Return the rounds to trace; for the arrival, twice its estimate from W."""
+    total = replayable_rounds(run) or 0
+    if rounds == "arrival":
+        arrival = next(mixing_power_traces(run, [source], total)).reach().half
+        return min(total, 2 * (arrival or total))
+    return min(total, rounds or total)
+
+
+def _measuring_seconds(run: TrainedRun, mode: InfluenceMode, rounds: int) -> float:
+    """Estimate the CPU time of a trace of the first rounds, with its check."""
+    steps = run.config.local.per_round(run.data.sizes).sum()
+    products = samples_per_round(run.data, run.config) * _products_per_sample(run)
+    training = _MODULE if run.model.perceptron is None else _STACKED
+    tracing = _TANGENT if mode == "exact" else training
+    # Training itself is replayed up to the next state that can confirm it.
+    seconds = np.multiply(training, next_recorded_round(run, rounds))
+    seconds += np.multiply(tracing, rounds)
+    return float(seconds @ [float(steps), float(products)])
+
+
+def _products_per_sample(run: TrainedRun) -> int:
+    """Count the multiplications of a forward pass; a convolution reuses its weights."""
+    if run.model.perceptron is not None or isinstance(run.model, RidgeHead):
+        return run.model.size
+    from torch.utils.flop_counter import FlopCounterMode
+
+    with torch.no_grad(), FlopCounterMode(display=False) as counter:
+        run.model.predict(run.state.params[0], run.data.store.inputs[:2])
+    # These are two samples, and a product counts as two operations.
+    return max(run.model.size, counter.get_total_flops() // 4)
