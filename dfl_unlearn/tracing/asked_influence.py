@@ -67,11 +67,11 @@ def asked_influence(run: TrainedRun, source: int, rounds: Horizon) -> InfluenceT
             f"mode={mode!r} to measure it, or ask for fewer rounds"
         )
         # A run that a report measures gets the report's mode.
-        modes = [
+        modes: list[InfluenceMode | None] = [
             affordable_replay_mode(run),
             mode if seconds <= _MOST_SECONDS else None,
         ]
-        for each in filter(None, dict.fromkeys(modes)):
+        for each in [x for x in dict.fromkeys(modes) if x is not None]:
             try:
                 return track_influence(run, source, each, rounds=rounds)
             except (
@@ -124,4 +124,4 @@ def _products_per_sample(run: TrainedRun) -> int:
     with torch.no_grad(), FlopCounterMode(display=False) as counter:
         run.model.predict(run.state.params[0], run.data.store.inputs[:2])
     # These are two samples, and a product counts as two operations.
-    return max(run.model.size, counter.get_total_flops() // 4)
+    return max(run.model.size, int(counter.get_total_flops()) // 4)

@@ -147,6 +147,13 @@ def test_the_kernel_changes_only_a_tokens_rounding(model, protocol, monkeypatch)
         assert other.cost.payload_bytes == outcomes[0].cost.payload_bytes
 
 
+@needs_a_compiler
+def test_summed_steps_in_float64_are_the_same_with_every_kernel():
+    runs = (trained("mlp", kernel=x, dtype="float64") for x in ("compiled", "loop"))
+    one, other = (dfl.unlearn(x, PEER, dfl.FastRetrain(solver="summed")) for x in runs)
+    torch.testing.assert_close(one.state.params, other.state.params)
+
+
 def move_to_another_machine(monkeypatch, *, compiler):
     monkeypatch.setattr(selection, "is_library_available", lambda _: compiler)
     monkeypatch.setattr(

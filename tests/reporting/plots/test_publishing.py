@@ -217,6 +217,7 @@ def test_saved_data_hold_no_formula(tmp_path):
 
 
 def test_a_font_that_lacks_a_name_is_reported_once_with_the_remedy(caplog):
+    caplog.set_level(logging.ERROR, "dfl_unlearn.tracing")  # the run has no record
     caplog.set_level(logging.WARNING)
     run = named_run(("ann", "\N{SCRIPT SMALL G}", "cem", "dan"))
     plot(run, "consensus")
