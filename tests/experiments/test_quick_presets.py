@@ -1,6 +1,8 @@
 """Every script's QUICK preset runs, so that scripts cannot rot."""
 
+import os
 import runpy
+import subprocess
 import sys
 import warnings
 from importlib import import_module
@@ -54,6 +56,17 @@ def marks(name):
     """Marks of a script's test."""
     extras = [LANGUAGE] if name.startswith(("lm_", "vlm_")) else []
     return [*extras, pytest.mark.slow] if name in SLOW else extras
+
+
+def run(name, folder, *arguments):
+    return subprocess.run(
+        [sys.executable, str(SCRIPTS / f"{name}.py"), *arguments],
+        cwd=folder,
+        env={**os.environ, "PYTHONWARNINGS": "error::UserWarning"},
+        capture_output=True,
+        text=True,
+        timeout=900,
+    )
 
 
 @pytest.mark.long
