@@ -31,7 +31,6 @@ SHORT = {
     **dict.fromkeys(("w_steps", "shards", "slices", "local_batches"), 2),
     "recovery_rounds": 0,
     "hops": 8,
-    "recipe": TrainingRecipe(epochs=2),
     "residual_cap": 10.0,
 }
 """Values that keep any protocol short and within its cap, by the name of the field."""
@@ -129,6 +128,8 @@ def shortened(registry):
             # The steps of r2d replace its option rewind.
             if each.name in SHORT and name != "r2d":
                 entry = changed(entry, {each.name: SHORT[each.name]}) or entry
+        if name == "sisa":
+            entry = replace(entry, recipe=TrainingRecipe(epochs=2))
         yield name, entry
 
 
