@@ -148,3 +148,11 @@ def test_a_language_model_keeps_the_name_that_0_4_gave_it(tmp_path, monkeypatch)
         params = dfl.load_run(case.parent, data=data, model=model).state.params[0]
         drawn = model.init(dfl.RngTree(0))
         assert torch.dist(params, drawn) < torch.dist(params, model.start)
+
+
+def test_an_edited_layer_of_a_model_of_the_zoo_is_noticed():
+    model = dfl.zoo.build("mlp", input_shape=(4,), num_classes=3)
+    before = case_input_digests._digest(model)
+    *_, (_, last) = model.modules()
+    last.register_forward_hook(lambda layer, inputs, outputs: 2 * outputs)
+    assert case_input_digests._digest(model) != before

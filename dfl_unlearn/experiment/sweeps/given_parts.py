@@ -6,6 +6,7 @@ attributes, hooks, and the bits of the weights that we draw.
 
 import dis
 import inspect
+from collections.abc import Callable
 from types import FunctionType
 from typing import Any
 
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.earlier_rules import VERSION_0_2, VERSION_0_3
 from dfl_unlearn.models.modules.embeddings import WAS_SPARSE
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.models.modules.output_to_logits import FIRST, SELECTED
 from dfl_unlearn.models.modules.running_statistics import WITHOUT_BUFFERS
 from dfl_unlearn.models.modules.unwrapping import WEIGHT_RULES
@@ -37,11 +39,16 @@ def is_private(entry: Any) -> bool:
     return is_ours(entry) and any(part.startswith(("_", "<")) for part in parts)
 
 
-def model_parts(model: FlatModel) -> dict[str, object]:
-    """Return a model's ``identity``, and the attributes that a user has added."""
+def model_parts(model: FlatModel, digest: Callable[[object], str]) -> dict[str, object]:
+    """Return a model's ``identity``, and the attributes that a user has added.
+
+    ``digest`` hashes a module without its weights.
+
+    Returns:
+        The parts by name; a model of the zoo has its recipe unless it was edited.
+    """
     parts = model.identity()
-    factory = (model.recipe or {}).get("use")
-    if "module" in parts and factory in models and is_ours(models.get(str(factory))):
+    if "module" in parts and _is_as_built(model, digest):
         recipe = sorted((model.recipe or {}).items())
         parts |= {"module": None, "custom loss": None, "recipe": recipe}
     elif "module" in parts and model.start is None:
@@ -54,6 +61,17 @@ def model_parts(model: FlatModel) -> dict[str, object]:
             parts[f"attribute {name}"] = held
     parts["class"] = None if is_ours(kind) else kind
     return {name: part for name, part in sorted(parts.items()) if part is not None}
+
+
+def _is_as_built(model: FlatModel, digest: Callable[[object], str]) -> bool:
+    """Return whether our zoo builds the model's layers from its recipe."""
+    arguments = dict(model.recipe or {})
+    name = arguments.pop("use", "")
+    if name not in models or not is_ours(models.get(name)):
+        return False
+    with use_as_global_rng(RngTree(0).torch("init")):
+        built = models.get(name)(**arguments)
+    return digest(built.identity()["module"]) == digest(model.identity()["module"])
 
 
 def _values_not_drawn(model: FlatModel) -> Tensor:

@@ -203,7 +203,7 @@ class Digester:
                     tensor,
                     f"{tensor.dtype} {tuple(tensor.shape)}",
                 )
-            yield model_parts(value)
+            yield model_parts(value, partial(source_digest, weights=False))
         elif isinstance(value, PeerData) and is_ours(value):
             yield _DataDigester(self._package, self._weights).digest(value)
         else:
