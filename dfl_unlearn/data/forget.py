@@ -7,8 +7,9 @@ requests. Resolving a request replaces ids and labels by indices, so none are st
 """
 
 import numbers
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, pairwise
 from typing import Any, Literal, TypedDict, Unpack, cast, get_args
 from weakref import WeakKeyDictionary
@@ -39,6 +40,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import Topology
 
 # The forget set that last passed validation against each dataset. Both are immutable,
 # so ``resolve`` need not check the same pair again.
@@ -645,11 +647,12 @@ class ForgetRequest:
             )
         return sum(len(rows) for rows in self.items)
 
-    def numbered(self, labels: Sequence[str]) -> "ForgetRequest":
+    def numbered(self, labels: Sequence[str] | Topology) -> "ForgetRequest":
         """Replace the owners' names by their indices.
 
         Args:
-            labels: One label per peer, e.g. ``run.topology.labels``.
+            labels: One label per peer, or the topology, which also knows ``hub`` and
+                ``leaf``.
 
         Returns:
             The request with indices only, or ``self`` if it has no names.
@@ -664,11 +667,14 @@ class ForgetRequest:
         """
         if not self.names:
             return self
+        index_of: Callable[[str], int]
+        if isinstance(labels, Topology):
+            index_of = labels.peer_index
+        else:
+            index_of = partial(peer_names.find_peer, labels=labels)
         owners: dict[int, object] = {}
         for peer in self.peers:
-            number = (
-                peer_names.find_peer(peer, labels) if isinstance(peer, str) else peer
-            )
+            number = index_of(peer) if isinstance(peer, str) else peer
             if number in owners:
                 raise InvalidForgetSetError(
                     "peers: must be different, got "

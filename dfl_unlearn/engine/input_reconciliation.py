@@ -45,7 +45,7 @@ def topology_after_request(
             "departure: must be 'relay' for a time-varying topology, got 'leave' "
             f"with {why}; use departure='relay', or train on a fixed topology"
         )
-    return without_peer(topology, request.numbered(topology.labels).requester)
+    return without_peer(topology, request.numbered(topology).requester)
 
 
 def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, PeerData]:

@@ -505,7 +505,7 @@ class TrainedRun:
         Returns:
             The request in the form that protocols take; see ``ForgetRequest.resolve``.
         """
-        return request.numbered(self.topology.labels).resolve(self.data)
+        return request.numbered(self.topology).resolve(self.data)
 
     def network_after(self, request: ForgetRequest) -> Topology:
         """Return the topology after a request; unchanged unless the peer leaves.

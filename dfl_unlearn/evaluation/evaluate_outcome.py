@@ -59,10 +59,16 @@ from dfl_unlearn.evaluation.tables.metric_table import (
     ResultsTable,
     World,
 )
-from dfl_unlearn.evaluation.tables.row_schema import validate_row
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE, validate_row
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.spread_scores import (
+    FRONT_TIME,
+    INFLUENCE_METRICS,
+    SpreadScores,
+    spread_scores,
+)
 from dfl_unlearn.unlearning.contracts import Outcome, format_settings
 from dfl_unlearn.unlearning.summary_scores import held_out_samples
 
@@ -179,6 +185,7 @@ class EvaluationView:
         world: Selects ``state``: ``before``, ``after`` or ``reference``.
         peer: The only peer evaluated, or None for all peers; see ``only``.
         cache: Cached predictions, shared with the views that ``at`` returns.
+        influence: The requester's influence, if an experiment has measured it.
 
     Example:
         >>> from dfl_unlearn import EvaluationView, ForgetRequest, PeerData
@@ -202,6 +209,7 @@ class EvaluationView:
     world: World = "after"
     peer: int | None = None
     cache: Cache = field(default_factory=Cache, repr=False)
+    influence: SpreadScores | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         """Check that the states are of the same peers and model.
@@ -319,6 +327,21 @@ class EvaluationView:
         """The cached sets of all views with this one's statistics."""
         table = self.data.preprocessing
         return self.cache.sets.setdefault(repr(table and table.statistics), {})
+
+    def spread(self, metric: str) -> SpreadScores:
+        """Return the requester's influence, with the values of this metric.
+
+        Raises:
+            MissingInputError: If the request has no requester.
+        """
+        if self.request.is_nothing or self.request.is_held_out:
+            raise MissingInputError(
+                "request: must have a requester, whose influence is measured, got an "
+                "empty request; leave the influence metrics out"
+            )
+        if self.influence is not None and metric in self.influence.values:
+            return self.influence
+        return spread_scores(self.outcome.run, self.request.requester, [metric])
 
     def only(self, peer: int) -> "EvaluationView":
         """Return the view of one peer's model, evaluated on the same samples.
@@ -714,11 +737,13 @@ def evaluate_outcomes(
     *,
     optional: Sequence[str] = (),
     cache: Cache | None = None,
+    influence: SpreadScores | None = None,
 ) -> list[ResultsTable]:
     """Return the result of ``evaluate`` for each outcome.
 
     Consecutive outcomes with the same run, request and reference share the evaluation
-    of the original and retrained models. ``cache`` is that of the first outcome.
+    of the original and retrained models. ``cache`` is that of the first outcome, and
+    ``influence`` that of a requester whom all share.
     """
     tables, cache, last, outcomes = [], cache or Cache(), None, list(outcomes)
     with phase("evaluating", len(outcomes), unit="protocols") as progress:
@@ -727,7 +752,8 @@ def evaluate_outcomes(
                 cache.keep_common()
             elif last is not None:
                 cache = Cache()
-            view, last = replace(EvaluationView.of(outcome), cache=cache), outcome
+            last = outcome
+            view = replace(EvaluationView.of(outcome), cache=cache, influence=influence)
             tables.append(_evaluate_view(view, metrics, WORLDS, None, optional))
             progress.advance()
     return tables
@@ -823,6 +849,7 @@ def _evaluate_view(
     rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
     # Group by set, so that the cache holds what the next metric needs.
     ordered = sorted(names, key=lambda name: _ORDER.index(_metric_info(name).set))
+    ordered.sort(key=lambda name: name == FRONT_TIME)  # it can reuse a longer trace
     views = [view.at(world) for world in seen]
     told = time.monotonic()
     with (
@@ -899,6 +926,8 @@ def _metric_rows(
         "value": float(counted.max() if info.network == "max" else counted.mean()),
         "unit": "" if custom_loss else info.unit,
     }
+    if name in INFLUENCE_METRICS:
+        row[INFLUENCE_MODE] = view.spread(name).mode
     row = validate_row(row)  # the peers' rows differ only in built-in values
     each = zip(peers, counted.tolist(), strict=True) if values.ndim else ()
     return [row, *({**row, **peer, "value": value} for peer, value in each)]

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from itertools import product
 
 from dfl_unlearn.data.extractors.with_features import replace_with_features
 from dfl_unlearn.data.forget import ForgetRequest
@@ -17,6 +18,7 @@ from dfl_unlearn.engine.input_reconciliation import (
     match_peer_names,
 )
 from dfl_unlearn.errors import (
+    DflUnlearnError,
     InvalidArgumentError,
     InvalidTypeError,
     TopologyError,
@@ -37,6 +39,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.ridge import extractor_defaults
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.reporting.results.missing_results import is_refusal
 from dfl_unlearn.simulation.folder.model_manifest import with_rules_of_0_3
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
@@ -118,28 +121,40 @@ def input_loaders(
 
 
 def check_requests(
-    experiment: Experiment, topology: Topology, data: PeerData, model: FlatModel
+    experiment: Experiment,
+    topology: Topology,
+    data: PeerData,
+    model: FlatModel,
+    *,
+    any_suffices: bool = False,
 ) -> None:
-    """Reject requests and protocols that would fail whatever the training result."""
+    """Reject requests and protocols that would fail whatever the training result.
+
+    Raises:
+        DflUnlearnError: The first refusal; with ``any_suffices`` only if nothing is
+            left to run.
+    """
     if experiment.events:
         everyone = data_with_joining_peers(experiment, topology)
         topology, data = check_events(experiment, topology, data, model, everyone)
     warn_of_ambiguities(experiment.forget, topology.labels, data)
-    for request in resolved_requests(experiment, data, topology.labels):
-        for protocol in experiment.unlearning:
-            check_before_training(
-                bind_topology_schedule(experiment.training, topology),
-                request,
-                protocol,
-                label_of(protocol),
-                topology,
-                model,
-                data.num_classes,
-            )
+    config = bind_topology_schedule(experiment.training, topology)
+    requests = resolved_requests(experiment, data, topology)
+    refusals = []
+    for request, protocol in product(requests, experiment.unlearning):
+        inputs = label_of(protocol), topology, model, data.num_classes
+        try:
+            check_before_training(config, request, protocol, *inputs)
+        except DflUnlearnError as error:
+            if not (any_suffices and is_refusal(error)):
+                raise
+            refusals.append(error)
+    if refusals and len(refusals) == len(requests) * len(experiment.unlearning):
+        raise refusals[0]
 
 
 def resolved_requests(
-    experiment: Experiment, data: PeerData, labels: Sequence[str] = ()
+    experiment: Experiment, data: PeerData, labels: Sequence[str] | Topology = ()
 ) -> list[ForgetRequest]:
     """Return an experiment's requests with ids, peer indices and samples resolved.
 

@@ -296,7 +296,7 @@ def compare(
     validate.of_type(ExecutionConfig, execution=execution)
     validate.of_type(bool, reference=reference)
     warnings = warn_of_ambiguities(asked, run.topology.labels, run.data)
-    one = asked[0].numbered(run.topology.labels).resolve(run.data)
+    one = asked[0].numbered(run.topology).resolve(run.data)
     one = replace(one, request_id=one.request_id or f"r{run.requests}")
     parts = run.topology, run.model, run.data.num_classes
     applicable, refusals = [], []

@@ -16,6 +16,7 @@ from dfl_unlearn.experiment.schema import (
     ReportSection,
     TopologySection,
 )
+from dfl_unlearn.tracing.influence_trace import InfluenceMode
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
 
@@ -63,3 +64,17 @@ class Experiment:
                 f"{missing}: must not be empty, since forget and unlearning require "
                 "each other; add an entry, or leave out both to train only"
             )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Study:
+    """The sweep of which an experiment is a case.
+
+    In a case, any refusal costs only its protocol's rows, and training has rows of its
+    own if there is no request.
+
+    Attributes:
+        influence: The mode of influence for all cases that state none.
+    """
+
+    influence: InfluenceMode | None = None

@@ -63,9 +63,7 @@ def check_events(
             else:
                 assert event.forget is not None
                 assert event.unlearning is not None
-                request = (
-                    _named(event.forget, k).numbered(topology.labels).resolve(data)
-                )
+                request = _named(event.forget, k).numbered(topology).resolve(data)
                 inputs = event.unlearning, label_of(event.unlearning), topology, model
                 check_before_training(config, request, *inputs, data.num_classes)
                 topology = topology_after_request(topology, config, request)

@@ -5,7 +5,6 @@ repeated, an interrupted attempt is resumed, and result rows are never written t
 experiment that was killed at any point is therefore continued by running it again.
 """
 
-import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -19,9 +18,11 @@ from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import PrivacyBudgetExceededError, RefusedError
+from dfl_unlearn.errors import DflUnlearnError, PrivacyBudgetExceededError, RefusedError
 from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, NETWORK, ResultsTable
+from dfl_unlearn.evaluation.tables.row_schema import storable_row
 from dfl_unlearn.experiment.schema import ReportSection
+from dfl_unlearn.reporting.results.missing_results import is_refusal
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.reporting.tensorboard import TensorBoard
 from dfl_unlearn.simulation.folder.reloading import reloaded_after_erasure
@@ -38,6 +39,7 @@ from dfl_unlearn.tracing.after_requests import inexactly_unlearned_peers
 from dfl_unlearn.tracing.save_traces import save_influence
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.attempt_identity import protocol_settings_json
+from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.requests.table_statistics import with_statistics_for
@@ -46,9 +48,6 @@ from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 if TYPE_CHECKING:
     from dfl_unlearn.reporting.html.runs.headline_and_comparison import Example
-
-_KNOWN = ("settings", "run")
-"""Columns that a run folder stores once instead of in every row."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,6 +89,7 @@ def try_protocols_on_requests(
     tell: Callable[[str], None],
     keep: bool = True,
     index: TrainingIndex | None = None,
+    any_suffices: bool = False,
 ) -> tuple[list[Outcome], list[Refusal]]:
     """Apply every protocol to every request, each as a trial on the same run.
 
@@ -105,12 +105,15 @@ def try_protocols_on_requests(
         tell: Called with a progress message before each stage.
         keep: Whether outcomes are stored in, and loaded from, the run's folder.
         index: Index of other sweep cases whose retraining or correction is reused.
+        any_suffices: Whether a protocol that does not apply counts as a rejection, if
+            there are other trials.
 
     Returns:
         The outcomes and the rejections.
     """
     folder = run.folder if keep else None
     passed_over = Exception if folder is None else RefusedError
+    is_lenient = any_suffices and len(requests) * len(protocols) > 1
     known: list[Outcome] = []
     if folder is not None and (folder / "outcomes").is_dir():
         known = load_outcomes(run)
@@ -118,6 +121,12 @@ def try_protocols_on_requests(
     refusals: list[Refusal] = []
     run = planned(reloaded_after_erasure(run, folder), protocols)
     occasion = new_cache_session_id() if index is None else index.occasion
+
+    def reject(request: ForgetRequest, name: str, error: Exception) -> None:
+        refused = Refusal(request_id=request.request_id, protocol=name, error=error)
+        tell(f"rejected: {refused}")
+        refusals.append(refused)
+
     for request in requests:
         before = [o for o in known if o.request == request]
         retrained = next((o.reference for o in before if o.reference), None)
@@ -138,6 +147,9 @@ def try_protocols_on_requests(
             kept = [o for o in before if same_protocol(o.protocol, protocol)]
             if kept:
                 outcomes.append(kept[0])
+                continue
+            if is_lenient and (refusal := _early_refusal(run, request, protocol)):
+                reject(request, name, refusal)
                 continue
             if reference and retrained is None:
                 rows = request.size(run.data)
@@ -161,15 +173,27 @@ def try_protocols_on_requests(
                         reference=retrained if reference and retrained else False,
                         folder=folder,
                     )
-            except passed_over as error:
-                refused = Refusal(
-                    request_id=request.request_id, protocol=name, error=error
-                )
-                tell(f"rejected: {refused}")
-                refusals.append(refused)
+            except Exception as error:
+                if not (
+                    isinstance(error, passed_over) or (is_lenient and is_refusal(error))
+                ):
+                    raise
+                reject(request, name, error)
                 continue
             outcomes.append(outcome)
     return outcomes, refusals
+
+
+def _early_refusal(
+    run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol
+) -> Exception | None:
+    """Return the refusal that the experiment's check before training passed over."""
+    inputs = label_of(protocol), run.topology, run.model, run.data.num_classes
+    try:
+        check_before_training(run.config, request, protocol, *inputs)
+    except DflUnlearnError as error:
+        return error
+    return None
 
 
 def write_results(
@@ -184,8 +208,8 @@ def write_results(
 ) -> Path | None:
     """Write a run's metric rows, tables, figures and HTML report.
 
-    ``tables`` has one table per outcome. ``refusals`` are logged in the results, and
-    ``also`` is passed to ``write_report``.
+    ``tables`` has one table per outcome, or that of training. ``refusals`` are logged
+    in the results, and ``also`` is passed to ``write_report``.
 
     Returns:
         The report's path (``page``, by default ``report.html`` in the folder), or None.
@@ -204,7 +228,7 @@ def write_results(
                 ResultsTable._from_validated(part)._to_csv_and_parquet(*places)
     source: Any = list(outcomes) if outcomes else run
     view = ResultsView.of(source, list(tables) if outcomes else None)
-    if report.tensorboard:
+    if report.tensorboard and outcomes:
         board = TensorBoard(folder.path("tensorboard"))
         for label, table, claim in zip(
             view.labels, tables, view.certificates, strict=True
@@ -262,7 +286,7 @@ def _append_missing_rows(
             if known and known[_row_key(row)]:
                 known[_row_key(row)] -= 1
             else:
-                new.append(_storable_metric_row(row))
+                new.append(storable_row(row))
     new += [
         {
             "type": "event",
@@ -280,13 +304,3 @@ def _append_missing_rows(
 
 def _row_key(row: Mapping[str, Any]) -> tuple[Any, ...]:
     return tuple(row.get(column) for column in COLUMNS if column != "value")
-
-
-def _storable_metric_row(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a metric row for storage; a non-finite value becomes a note."""
-    record = {**row, "type": "metric"}
-    for column in _KNOWN:
-        record.pop(column, None)
-    if not math.isfinite(row["value"]):
-        record |= {"value": None, "note": repr(float(row["value"]))}
-    return record

@@ -27,6 +27,7 @@ from dfl_unlearn.errors import (
     RefusedError,
 )
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.evaluation.training_scores import evaluate_training
 from dfl_unlearn.experiment.build_components import (
     build_parts,
     check_requests,
@@ -37,7 +38,7 @@ from dfl_unlearn.experiment.config_files import (
     read_stored,
     to_config,
 )
-from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.experiment.definition import Experiment, Study
 from dfl_unlearn.experiment.in_memory_inputs import holds_inputs
 from dfl_unlearn.experiment.joins_and_requests import apply_events, steps_taken
 from dfl_unlearn.experiment.run_unlearning import (
@@ -73,6 +74,7 @@ def run_experiment(
     max_graph_mb: int | None = None,
     also: "Iterable[Example]" = (),
     index: TrainingIndex | None = None,
+    study: Study | None = None,
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
     """Train, unlearn, evaluate and report, storing everything in one run folder.
 
@@ -93,6 +95,7 @@ def run_experiment(
         max_graph_mb: Size limit of a graph file in MB; None means 256.
         also: Further runs for the HTML report; see ``write_report``.
         index: For a sweep case, the index of other cases whose training it may reuse.
+        study: For a sweep case, what all cases have in common.
 
     Returns:
         The run, the outcomes, and one table of metrics per outcome.
@@ -104,7 +107,7 @@ def run_experiment(
                 experiment, max_graph_mb=max_graph_mb, occasion=occasion
             )
         plan = plan_training(*parts, experiment.training, experiment.execution)
-        check_requests(experiment, *parts)
+        check_requests(experiment, *parts, any_suffices=study is not None)
         if experiment.report.tensorboard:
             check_installed()
         folder = RunFolder.create(runs, experiment.name)
@@ -113,7 +116,7 @@ def run_experiment(
             folder.write_text("config.toml", to_toml(config))
             folder.write_json("config.json", config)
         return _run_missing_stages(
-            experiment, folder, plan, tell, refusals, index, also
+            experiment, folder, plan, tell, refusals, index, study, also
         )
 
 
@@ -125,6 +128,7 @@ def resume_experiment(
     refusals: list[Refusal] | None = None,
     max_graph_mb: int | None = None,
     index: TrainingIndex | None = None,
+    study: Study | None = None,
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
     """Resume an experiment that was interrupted at any point.
 
@@ -140,6 +144,7 @@ def resume_experiment(
         refusals: As in ``run_experiment``.
         max_graph_mb: As in ``run_experiment``.
         index: As in ``run_experiment``.
+        study: As in ``run_experiment``.
 
     Returns:
         As ``run_experiment``.
@@ -170,7 +175,9 @@ def resume_experiment(
             plan = plan_training(*parts, experiment.training, experiment.execution)
         with run_folder.locked():
             run_folder.remove_leftovers()
-        return _run_missing_stages(experiment, run_folder, plan, tell, refusals, index)
+        return _run_missing_stages(
+            experiment, run_folder, plan, tell, refusals, index, study
+        )
 
 
 def unfinished_experiment(folder: str | Path) -> Experiment | None:
@@ -215,6 +222,7 @@ def _run_missing_stages(
     tell: Callable[[str], None] | None,
     refusals: list[Refusal] | None,
     index: TrainingIndex | None,
+    study: Study | None,
     also: "Iterable[Example]" = (),
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
     """Execute the stages of an experiment that its folder does not hold yet."""
@@ -246,14 +254,19 @@ def _run_missing_stages(
             )
         outcomes, refused = try_protocols_on_requests(
             run,
-            resolved_requests(experiment, run.data, run.topology.labels),
+            resolved_requests(experiment, run.data, run.topology),
             experiment.unlearning,
             reference=experiment.evaluation.reference,
             execution=experiment.execution,
             tell=tell,
             index=index,
+            any_suffices=study is not None,
         )
-    tables = evaluate_case(experiment, outcomes, folder, index)
+    mode = study.influence if study else None
+    tables = evaluate_case(experiment, outcomes, folder, index, mode)
+    training_tables = []
+    if study is not None and not experiment.forget:
+        training_tables.append(evaluate_training(run, experiment.evaluation.named))
     if experiment.report.figures or experiment.report.html:
         tell("writing figures and the HTML report")
     with phase("writing results"):
@@ -261,7 +274,7 @@ def _run_missing_stages(
             folder,
             run,
             outcomes,
-            tables,
+            tables or training_tables,
             experiment.report,
             refusals=refused,
             also=also,

@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
@@ -14,6 +14,8 @@ from dfl_unlearn.data.graph_requests import stated_items
 from dfl_unlearn.data.poisoning import BackdoorSettings
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.evaluation.metrics import metrics
+from dfl_unlearn.tracing.influence_trace import InfluenceMode
+from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
 
@@ -108,22 +110,37 @@ class EvaluationSection:
         metrics: Registered names, or ``default``.
         reference: Whether to retrain without the forget set, for comparison.
         optional: Further metrics, each left out where it does not apply.
+        influence: The mode of the metrics of influence. None measures it: ``exact`` if
+            every case of the sweep has closed forms, else ``leave_out``.
     """
 
     metrics: Literal["default"] | tuple[str, ...] = "default"
     reference: bool = True
     optional: tuple[str, ...] = ()
+    influence: InfluenceMode | None = None
 
     def __post_init__(self) -> None:
         """Check that every metric is registered."""
         validate.of_type(bool, reference=self.reference)
-        named = () if self.metrics == "default" else self.metrics
-        for name in (*named, *self.optional):
+        if self.influence is not None:
+            validate.one_of(get_args(InfluenceMode), influence=self.influence)
+        for name in self.named:
             if name not in metrics:
                 raise UnknownNameError(
                     f"metrics: must be among {', '.join(metrics.names())}, got "
                     f"{validate.safe_repr(name)}"
                 )
+
+    @property
+    def named(self) -> tuple[str, ...]:
+        """The metrics that are given by name."""
+        required = () if self.metrics == "default" else self.metrics
+        return (*required, *self.optional)
+
+    @property
+    def influence_metrics(self) -> list[str]:
+        """Those of them that trace influence."""
+        return [name for name in INFLUENCE_METRICS if name in self.named]
 
 
 @dataclass(frozen=True, kw_only=True)

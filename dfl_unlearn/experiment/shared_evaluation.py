@@ -20,6 +20,9 @@ from dfl_unlearn.simulation.folder.run_io import request_to_dict
 from dfl_unlearn.simulation.training_cache.retrained_references import training_key_of
 from dfl_unlearn.simulation.training_cache.shared_results import SharedResults, Solution
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
+from dfl_unlearn.simulation.training_cache.training_key import training_key
+from dfl_unlearn.tracing.influence_trace import InfluenceMode
+from dfl_unlearn.tracing.spread_scores import SpreadScores, spread_scores
 from dfl_unlearn.unlearning.contracts import Outcome
 
 DIRECTORY = "tables/shared"
@@ -34,27 +37,65 @@ def evaluate_case(
     outcomes: Sequence[Outcome],
     folder: RunFolder,
     index: TrainingIndex | None,
+    mode: InfluenceMode | None = None,
 ) -> list[ResultsTable]:
-    """Return each outcome's table; with an index, reuse what other cases measured."""
-    asked = experiment.evaluation
-    if index is None:
-        return evaluate_outcomes(outcomes, asked.metrics, optional=asked.optional)
-    shared = SharedResults(folder, DIRECTORY, index)
+    """Return each outcome's table; with an index, reuse what other cases measured.
+
+    ``mode`` is the sweep's mode of influence.
+    """
+    shared = None if index is None else SharedResults(folder, DIRECTORY, index)
     return [
         table
         for _, group in groupby(outcomes, lambda outcome: outcome.request.request_id)
-        for table in _evaluate_request(experiment, list(group), shared)
+        for table in _evaluate_request(experiment, list(group), shared, mode)
     ]
 
 
+def _requester_influence(
+    experiment: Experiment,
+    outcome: Outcome,
+    shared: SharedResults | None,
+    mode: InfluenceMode | None,
+) -> SpreadScores | None:
+    """Measure the named metrics of influence, once per training and source."""
+    run, request = outcome.run, outcome.request
+    names, stated = (
+        experiment.evaluation.influence_metrics,
+        experiment.evaluation.influence,
+    )
+    if not names or request.is_nothing or request.is_held_out:
+        return None
+    measure = partial(
+        spread_scores, run, request.requester, names, stated=stated, preferred=mode
+    )
+    if shared is None or experiment.events:
+        return measure()
+    parts = run.topology, run.data, run.model, run.config
+    training = training_key(*parts, occasion=shared.index.occasion)
+    if training is None:
+        return measure()
+    key = _digest([training, run.digest, request.requester, names, stated, mode])
+    scores, _ = shared.solve_once(key, measure)
+    return SpreadScores(*scores)
+
+
 def _evaluate_request(
-    experiment: Experiment, outcomes: Sequence[Outcome], shared: SharedResults
+    experiment: Experiment,
+    outcomes: Sequence[Outcome],
+    shared: SharedResults | None,
+    mode: InfluenceMode | None,
 ) -> list[ResultsTable]:
     """Evaluate the outcomes of one request."""
     asked, known, n = experiment.evaluation, Cache(), outcomes[0].run.topology.n
     evaluate = partial(
-        evaluate_outcomes, metrics=asked.metrics, optional=asked.optional, cache=known
+        evaluate_outcomes,
+        metrics=asked.metrics,
+        optional=asked.optional,
+        cache=known,
+        influence=_requester_influence(experiment, outcomes[0], shared, mode),
     )
+    if shared is None:
+        return evaluate(outcomes)
     key = _evaluation_key(experiment, outcomes[0], shared.index.occasion)
     if key is None:
         return evaluate(outcomes)
@@ -95,6 +136,10 @@ def _evaluation_key(
         request_to_dict(outcome.request),
         _attack_library() if ADDED_NAMES.isdisjoint(metrics.names()) else occasion,
     ]
+    return _digest(facts)
+
+
+def _digest(facts: Sequence[object]) -> str:
     text = json.dumps(facts, sort_keys=True, default=repr)
     return sha256(text.encode()).hexdigest()[:32]
 

@@ -180,6 +180,7 @@ def random_regular(n: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
     )
 
 
+@topologies.register("small-world")
 @topologies.register("watts-strogatz")
 def watts_strogatz(n: int, *, k: int = 4, p: float = 0.2, seed: int = 0) -> nx.Graph:
     """Rewire a fraction of a ring lattice's edges: a small-world graph.
@@ -215,6 +216,7 @@ def watts_strogatz(n: int, *, k: int = 4, p: float = 0.2, seed: int = 0) -> nx.G
     )
 
 
+@topologies.register("scale-free")
 @topologies.register("barabasi-albert")
 def barabasi_albert(n: int, *, m: int = 2, seed: int = 0) -> nx.Graph:
     """Add peers by preferential attachment: a scale-free graph with a few hubs.

@@ -264,9 +264,22 @@ class Topology:
         """The peers that have not left, ascending."""
         return np.delete(np.arange(self.n, dtype=np.int64), list(self.left))
 
+    def peer_index(self, peer: int | str) -> int:
+        """Return a peer's index, by index or name.
+
+        Unless a peer has that name, ``hub`` and ``leaf`` are the first remaining peer
+        of the largest and of the smallest degree. Arcs count in both directions.
+        """
+        is_role = isinstance(peer, str) and peer in ("hub", "leaf")
+        if not is_role or peer in self.labels:
+            return resolve_peer(peer, self.labels)
+        degrees = np.bincount(self.edges.ravel(), minlength=self.n)[self.members]
+        position = degrees.argmax() if peer == "hub" else degrees.argmin()
+        return int(self.members[position])
+
     def member(self, peer: int | str) -> int:
         """Return a peer's index, by index or name; it must not have left."""
-        number = resolve_peer(peer, self.labels)
+        number = self.peer_index(peer)
         if number in self.left:
             raise UnknownPeerError(
                 "peer: must be in the network, got "

@@ -5,13 +5,14 @@ reads a clock, so it is the same on every machine.
 """
 
 import logging
+from collections.abc import Iterable
 
 import numpy as np
 import torch
 
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
+from dfl_unlearn.engine.trainers.dsgd_assumptions import Training, deviations_from_dsgd
 from dfl_unlearn.engine.trainers.interface import optional_method
 from dfl_unlearn.errors import (
     MissingRecordError,
@@ -37,6 +38,7 @@ from dfl_unlearn.tracing.state_reconstruction import next_recorded_round
 
 _LOG = logging.getLogger(__name__)
 
+_NO_RECORD = "the run has no record of its training; train with record=RecordPlan()"
 _MOST_SECONDS = 60.0
 # CPU seconds for one step of one peer, and for each product of its forward pass.
 _STACKED = 2e-5, 1e-10
@@ -46,48 +48,59 @@ _MODULE = 5e-4, 2e-10
 
 def asked_influence(run: TrainedRun, source: int, rounds: Horizon) -> InfluenceTrace:
     """Return a peer's measured influence; else an estimate, with a warning."""
-    foreign = "steps" in deviations_from_dsgd(run.config)
-    foreign |= optional_method(run.config.trainer, "backend") is not None
-    # Without the only peer that has samples, no training is left to compare with.
-    is_only_owner = run.data.retained[source] == run.data.retained.sum()
-    if (
-        run.carried_out
-        or foreign
-        or (is_only_owner and _measuring_mode(run) != "exact")
-    ):
+    if not is_measurable(run, source):
         return best_influence(run, source).until(rounds)
     if (stored := load_influence(run, source)) is not None:
         return stored.until(rounds)
-    reason = "the run has no record of its training; train with record=RecordPlan()"
-    if replayable_rounds(run) is not None:
-        mode = _measuring_mode(run)
-        seconds = _measuring_seconds(run, mode, _rounds_needed(run, source, rounds))
-        reason = (
-            f"measuring it would take about {seconds:.0f} CPU seconds; pass "
-            f"mode={mode!r} to measure it, or ask for fewer rounds"
-        )
-        # A run that a report measures gets the report's mode.
-        modes: list[InfluenceMode | None] = [
-            affordable_replay_mode(run),
-            mode if seconds <= _MOST_SECONDS else None,
-        ]
-        for each in [x for x in dict.fromkeys(modes) if x is not None]:
-            try:
-                return track_influence(run, source, each, rounds=rounds)
-            except (
-                MissingRecordError,
-                NumericalError,
-                ReplayDivergedError,
-                ResourceError,
-                UnsupportedModelError,
-            ) as error:
-                reason = f"mode={each!r} failed: {error}"
+    if replayable_rounds(run) is None:
+        return measured_or_estimated(run, source, rounds, [])
+    mode = measuring_mode(run)
+    seconds = _measuring_seconds(run, mode, _rounds_needed(run, source, rounds))
+    reason = (
+        f"measuring it would take about {seconds:.0f} CPU seconds; pass "
+        f"mode={mode!r} to measure it, or ask for fewer rounds"
+    )
+    # A run that a report measures gets the report's mode.
+    modes = [affordable_replay_mode(run), mode if seconds <= _MOST_SECONDS else None]
+    return measured_or_estimated(run, source, rounds, filter(None, modes), reason)
+
+
+def is_measurable(run: TrainedRun, source: int) -> bool:
+    """Return whether a replay of training would show a peer's influence."""
+    foreign = "steps" in deviations_from_dsgd(run.config)
+    foreign |= optional_method(run.config.trainer, "backend") is not None
+    if run.carried_out or foreign:
+        return False
+    # Without the only peer that has samples, no training is left to compare with.
+    is_only_owner = run.data.retained[source] == run.data.retained.sum()
+    return not is_only_owner or measuring_mode(run) == "exact"
+
+
+def measured_or_estimated(
+    run: TrainedRun,
+    source: int,
+    rounds: Horizon,
+    modes: Iterable[InfluenceMode],
+    reason: str = _NO_RECORD,
+) -> InfluenceTrace:
+    """Trace in the first mode that works, or estimate; ``reason`` explains no modes."""
+    for mode in dict.fromkeys(modes):
+        try:
+            return track_influence(run, source, mode, rounds=rounds)
+        except (
+            MissingRecordError,
+            NumericalError,
+            ReplayDivergedError,
+            ResourceError,
+            UnsupportedModelError,
+        ) as error:
+            reason = f"mode={mode!r} failed: {error}"
     peer = format_peer(run.topology.labels, source)
     _LOG.warning("the influence of %s is only estimated, since %s", peer, reason)
     return estimated_influence(run, source).until(rounds)
 
 
-def _measuring_mode(run: TrainedRun) -> InfluenceMode:
+def measuring_mode(run: Training) -> InfluenceMode:
     """Return ``exact`` if the derivative has closed forms, else ``leave_out``."""
     has_closed_forms = run.model.perceptron is not None
     is_differentiable = not nondifferentiable_reason(run)

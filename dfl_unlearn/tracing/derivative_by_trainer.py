@@ -9,6 +9,7 @@ from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dsgd_assumptions import (
     Gap,
+    Training,
     deviations_from_dsgd,
     why_dsgd_theory_fails,
 )
@@ -74,7 +75,7 @@ def build_round_derivative(
     return derivative(replay, chosen)
 
 
-def nondifferentiable_reason(run: TrainedRun) -> str:
+def nondifferentiable_reason(run: Training) -> str:
     """Return the reason why a run cannot be differentiated, or "" if it can."""
     config = run.config
     if config.clip_norm is not None:

@@ -4,7 +4,7 @@ import logging
 from dataclasses import replace
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import format_peer, resolve_peer
+from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnknownPeerError
 from dfl_unlearn.tracing.after_requests import REMEDY, exactly_removed_peers
@@ -54,7 +54,7 @@ def influence(
     """
     validate.of_type(TrainedRun, why="e.g. simulate(...) or load_run(folder)", run=run)
     check_horizon(rounds)
-    source = resolve_peer(peer, run.topology.labels)
+    source = run.topology.peer_index(peer)
     has_left = source in run.topology.left
     if has_left and source not in exactly_removed_peers(run):
         raise UnknownPeerError(

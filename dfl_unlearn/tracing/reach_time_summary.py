@@ -1,5 +1,6 @@
 """Summary of when a peer's influence reached all other peers."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 MEASURED = {
@@ -9,6 +10,23 @@ MEASURED = {
     "leave_out": " (measured by training without it)",
 }
 """Trace mode -> the qualifier appended to a statement about influence."""
+UNRECORDED = "unrecorded"
+"""The mode of the metrics that versions up to 0.5.0 stored."""
+_MODE_WORDS = {
+    "exact": "measured (exact)",
+    "leave_out": "measured (leave_out)",
+    "norm_bound": "estimated (norm_bound)",
+    "mixing_power": "estimated (mixing_power)",
+    UNRECORDED: "measured or estimated (mode unrecorded)",
+}
+
+
+def describe_modes(modes: Iterable[str]) -> str:
+    """Say how influence was traced, e.g. ``measured (exact)``; "" without a mode."""
+    words = [_MODE_WORDS.get(mode, mode) for mode in sorted(set(modes)) if mode]
+    if len(words) > 1:
+        words = [f"partly {each}" for each in words]
+    return " and ".join(words)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -195,7 +195,7 @@ def unlearn(
     run = reloaded_after_erasure(run, folder) if folder else reloaded_if_possible(run)
     labels = run.topology.labels
     warned = warn_of_ambiguities(asked, labels, run.data)
-    requests = _unique_requests([one.numbered(labels) for one in asked], run)
+    requests = _unique_requests([one.numbered(run.topology) for one in asked], run)
     if not requests:
         return empty_request_outcome(
             run, protocol, unlearners.name_of(protocol), reference

@@ -39,6 +39,7 @@ _ARGUMENTS = {
     "unlearning": "protocols",
     "training": "config",
     "evaluation.metrics": "metrics",
+    "evaluation.influence": "influence",
     "seed": "seeds",
     "sweep.seeds": "seeds",
 }
@@ -118,7 +119,8 @@ def benchmark(
     --protocols fine-tune,retrain --seeds 0,1,2[/bold]. Repeat the command to resume it
     or to add values. A protocol that does not apply gets a note with the reason. If one
     fails, the command exits with the code of the first failure; a crash also prints
-    its traceback, and leaves only the CSV table.
+    its traceback, and leaves only the CSV table. Without a request, the table
+    compares training.
     """
     from dfl_unlearn.experiment.sweeps import failed_cases
     from dfl_unlearn.experiment.sweeps.benchmark import benchmark as run_benchmark
@@ -131,7 +133,7 @@ def benchmark(
         settings, topology, data, model, request, protocols, rounds
     )
     name = folder_name(name, table, "benchmark")
-    arguments = arguments_of(table, seeds, metrics)
+    arguments = arguments_of(table, seeds, metrics, needs_request=False)
     arguments |= {"peers": peers, "engine": engine, "progress": not common.quiet}
     folder = runs_root(common.runs) / name
     arguments |= {"ray_address": ray_address, "ray_allow_remote": ray_allow_remote}
@@ -252,7 +254,11 @@ def _parse_request(text: str) -> dict[str, Any]:
 
 
 def arguments_of(
-    table: Mapping[str, Any], seeds: str | None, metrics: str | None
+    table: Mapping[str, Any],
+    seeds: str | None,
+    metrics: str | None,
+    *,
+    needs_request: bool = True,
 ) -> dict[str, Any]:
     """Return the arguments of ``benchmark`` that tables and two options give."""
     flat: dict[str, Any] = {}
@@ -266,7 +272,7 @@ def arguments_of(
             f"benchmark: settings must be among {', '.join(_ARGUMENTS)}, got "
             f"{safe_repr(unknown[0])}; remove it, or use dfl-unlearn sweep"
         )
-    if "forget" not in flat:
+    if "forget" not in flat and (needs_request or "unlearning" in flat):
         raise InvalidArgumentError(
             "--request: must be given, got none; e.g. --request peer=3, or [[forget]] "
             "in a file"

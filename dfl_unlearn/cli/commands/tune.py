@@ -96,6 +96,7 @@ def tune(
     own = {"name": f"{table['name']}-tune"} if "name" in table else {}
     name = shared.folder_name(name, own, "tune")
     arguments = shared.arguments_of(table, seeds, metrics)
+    arguments.pop("influence", None)  # no protocol's settings change it
     arguments |= {"trials": trials, "space": _parse_space(space)}
     arguments["max_cost"] = None if max_cost is None else _parse_budget(str(max_cost))
     arguments |= {"objective": objective, "direction": direction}

@@ -2,29 +2,20 @@
 
 These metrics describe training, not unlearning. They apply to the original model
 (``before``), are equal for all protocols, and are computed only when named. All but the
-spectral gap use the most accurate affordable influence trace of the requester's entire
-data (``exact_influence.training_influence``): the derivative of training by replay
-for small convex models, else a bound from recorded gradient norms, else the powers of
-W.
+spectral gap measure the influence of the requester's entire data; see
+``tracing.spread_scores``.
 """
-
-from collections import OrderedDict
 
 import torch
 from torch import Tensor
 
-from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
+from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.tracing.exact_influence import training_influence
-from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+from dfl_unlearn.tracing.influence_trace import ARRIVED
 
-FRONT = 0.5
+FRONT = ARRIVED
 """Multiple of 1/N of the influence at which ``front-time`` counts a peer as reached."""
-
-_KEPT = 4  # cached traces; the protocols of one run are evaluated consecutively
-_traces: OrderedDict[tuple[str, int], InfluenceTrace] = OrderedDict()
 
 
 @metrics.register("spectral-gap")
@@ -53,9 +44,7 @@ def front_time(view: EvaluationView) -> Tensor:
     Rounds count from 1; inf if training ended earlier. The network's value is that of
     the last peer: the time that the requester's influence took to cross the network.
     """
-    return _select_view_peers(
-        view, torch.from_numpy(_requester_influence_trace(view).front(FRONT))
-    )
+    return _score(view, "front-time")
 
 
 @metrics.register("effective-spread")
@@ -66,37 +55,19 @@ def effective_spread(view: EvaluationView) -> Tensor:
     The exponential of the entropy of the peers' fractions; in [1, N], or 0 if there is
     no influence.
     """
-    return torch.tensor(
-        float(_requester_influence_trace(view).effective_spread()[-1]),
-        dtype=torch.float64,
-    )
+    return _score(view, "effective-spread")
 
 
 @metrics.register("influence-share")
 @measures(worlds=("before",), default=False)
 def influence_share(view: EvaluationView) -> Tensor:
     """Each peer's fraction of the total influence at the end of training."""
-    return _select_view_peers(
-        view, torch.from_numpy(_requester_influence_trace(view).shares()[-1])
-    )
+    return _score(view, "influence-share")
 
 
-def _requester_influence_trace(view: EvaluationView) -> InfluenceTrace:
-    """Return the requester's influence trace, cached across a run's protocols."""
-    if view.request.is_nothing or view.request.is_held_out:
-        raise MissingInputError(
-            "request: must have a requester, whose influence is measured, got an "
-            "empty request; leave the influence metrics out"
-        )
-    run: TrainedRun = view.outcome.run
-    key = (run.digest, view.request.requester)
-    if key not in _traces:
-        _traces[key] = training_influence(run, view.request.requester)
-        while len(_traces) > _KEPT:
-            _traces.popitem(last=False)
-    return _traces[key]
-
-
-def _select_view_peers(view: EvaluationView, values: Tensor) -> Tensor:
-    """Return the values of the peers in the view."""
-    return values if view.peer is None else values[view.peer : view.peer + 1]
+def _score(view: EvaluationView, metric: str) -> Tensor:
+    """Return a metric's value for the network, or for the peers in the view."""
+    values = view.spread(metric).values[metric].clone()
+    if view.peer is None or not values.ndim:
+        return values
+    return values[view.peer : view.peer + 1]

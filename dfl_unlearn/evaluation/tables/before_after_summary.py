@@ -11,7 +11,8 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.key_value_format import distinguishing_settings_by_group
 from dfl_unlearn.evaluation.metrics import WORLDS, Direction, direction_of
-from dfl_unlearn.evaluation.tables.row_schema import ATTACKS, NETWORK
+from dfl_unlearn.evaluation.tables.row_schema import ATTACKS, INFLUENCE_MODE, NETWORK
+from dfl_unlearn.tracing.reach_time_summary import describe_modes
 
 _COUNTED = ("bytes", "messages", "gradients", "rounds")
 _BLOCK = ("case", "protocol", "request", "seed")
@@ -40,7 +41,7 @@ class Summary:
             retrained model (without a reference, the one that remembers most).
         worst_peer: Index of that peer.
         spread: Standard deviation over the peers after the request.
-        note: Why values are withheld, or "".
+        note: Why values are withheld, how influence was traced, or "".
         settings: The settings that distinguish this protocol and run from others of the
             same name in the table, or "".
         worst_name: Name of the worst peer, if the topology has names.
@@ -133,6 +134,7 @@ def _summarize_group(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Sum
     withheld = metric.startswith(ATTACKS) and reference is None
     worst = None if withheld else _worst_peer(peers, metric, over, unit)
     after = list(peers["after"].values())
+    modes = {row.get(INFLUENCE_MODE, "") for row in rows}
     return Summary(
         case=case,
         protocol=protocol,
@@ -147,7 +149,7 @@ def _summarize_group(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Sum
         worst=None if worst is None else peers["after"][worst],
         worst_peer=worst,
         spread=float(np.std(after)) if after and not withheld else None,
-        note="no reference" if withheld and measured else "",
+        note="no reference" if withheld and measured else describe_modes(modes),
         settings=settings,
         worst_name="" if worst is None else names[worst],
     )

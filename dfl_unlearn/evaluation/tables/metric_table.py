@@ -9,8 +9,8 @@ import csv
 import html
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import repeat
-from operator import itemgetter
+from itertools import compress, repeat
+from operator import itemgetter, not_
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -28,6 +28,7 @@ from dfl_unlearn.evaluation.tables.row_schema import (
     ATTACKS,
     COLUMNS,
     EXACT,
+    INFLUENCE_MODE,
     INTEGER_COLUMNS,
     MORE_COLUMNS,
     NETWORK,
@@ -56,7 +57,10 @@ __all__ = [
 _FORMULA = ("=", "+", "-", "@")
 _HEADER = ("metric", "set", "before", "after", "retrained", "worst peer", "spread", "")
 _LEFT = (0, 1, 7)
-_TELLING = ("metric", "set", "world", "protocol", "settings", "request", "run", "unit")
+_TELLING = (
+    *("metric", "set", "world", "protocol", "settings", "request", "run", "unit"),
+    INFLUENCE_MODE,
+)
 """Columns that distinguish values, in the order in which they become levels."""
 _LAST = ("case", "round")
 """Columns that distinguish values of one seed if the others do not."""
@@ -90,12 +94,13 @@ class ResultsTable:
         names = (*COLUMNS, *more)
         lines = zip(*(columns[c] for c in names), strict=True)
         rows = list(map(dict, map(zip, repeat(names), lines)))
+        for name in more:  # a row has only those that are not empty
+            for row in compress(rows, map(not_, columns[name])):
+                del row[name]
         kinds = tuple(set(map(type, columns[c])) for c in names)
         exact = (*EXACT, *(str for _ in more))
-        if (
-            not set(columns["world"]) <= set(WORLDS)
-            or not all(map(all, (columns[c] for c in more)))
-            or any(found - {kind} for found, kind in zip(kinds, exact, strict=True))
+        if not set(columns["world"]) <= set(WORLDS) or any(
+            found - {kind} for found, kind in zip(kinds, exact, strict=True)
         ):
             return cls(rows=tuple(rows))
         return cls._from_validated(rows)
@@ -132,7 +137,8 @@ class ResultsTable:
         """The columns of exported data frames and files.
 
         These are ``COLUMNS``, then ``name`` if peers have names, then ``settings`` and
-        ``run`` if they vary within one case, protocol and request.
+        ``run`` if they vary within one case, protocol and request, and last
+        ``influence-mode`` if a row has one.
         """
         names = any(self._column("name"))
         about = list(map(itemgetter("case", "protocol", "request"), self.rows))
@@ -142,7 +148,8 @@ class ResultsTable:
             for column in ("settings", "run")
             if len(set(zip(about, self._column(column), strict=True))) > groups
         ]
-        return (*COLUMNS, *(("name",) if names else ()), *apart)
+        modes = [INFLUENCE_MODE] * any(self._column(INFLUENCE_MODE))
+        return (*COLUMNS, *(("name",) if names else ()), *apart, *modes)
 
     @property
     def frame(self) -> "pd.DataFrame":

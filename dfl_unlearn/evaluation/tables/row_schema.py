@@ -26,12 +26,14 @@ COLUMNS = (
     "seed",
 )
 """The required columns."""
-MORE_COLUMNS = ("name", "settings", "run")
+INFLUENCE_MODE = "influence-mode"
+MORE_COLUMNS = ("name", "settings", "run", INFLUENCE_MODE)
 """Optional string columns; "" if absent.
 
 ``name`` is the peer's name, if the topology has names. ``settings`` holds the
 protocol's settings and ``run`` those of training and request, without the seed, as
-``key=value`` words. Rows that differ in them are not replicates.
+``key=value`` words. Rows that differ in them are not replicates. ``influence-mode`` is
+the mode of the trace behind a metric of influence.
 """
 TEXT_COLUMNS = ("case", "world", "protocol", "request", "set", "metric", "unit")
 INTEGER_COLUMNS = ("round", "peer", "hop", "seed")
@@ -95,3 +97,13 @@ def validate_row(row: Mapping[str, Any]) -> dict[str, Any]:
         )
     integers = {c: int(row[c]) for c in INTEGER_COLUMNS}
     return {c: row[c] for c in COLUMNS} | integers | {"value": float(value)} | more
+
+
+def storable_row(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a metric row for ``results.jsonl``; a non-finite value becomes a note."""
+    record = {**row, "type": "metric"}
+    for column in ("settings", "run"):  # a run folder stores them once
+        record.pop(column, None)
+    if not math.isfinite(row["value"]):
+        record |= {"value": None, "note": repr(float(row["value"]))}
+    return record

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.dataclass_parsing import declared_settings
@@ -40,6 +40,8 @@ from dfl_unlearn.reporting.results.sweep_view import PLAN
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR_PROTOCOL
 from dfl_unlearn.simulation.simulator import plan_training
 from dfl_unlearn.topology.generators import topologies
+from dfl_unlearn.tracing.influence_trace import InfluenceMode
+from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 from dfl_unlearn.unlearning.algorithm_release import active_release, algorithms_of
 from dfl_unlearn.unlearning.arguments import (
     as_protocol_instance,
@@ -52,8 +54,11 @@ if TYPE_CHECKING:
     from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
 
 PROTOCOL = "unlearning.0"
+REQUEST = "forget.0"
 _PEERS = 8
 _NAMED_REQUESTS = ("each-peer", "poisoned")
+
+Training = SimulationConfig | Mapping[str, Any] | None
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -104,13 +109,13 @@ def benchmark(
     data: Any = "digits",
     model: Any = "logistic",
     *,
-    request: Any,
+    request: Any = None,
     protocols: Any = USUAL,
     metrics: Any = (),
     seeds: Iterable[int] | int = (0,),
     rounds: int | None = None,
-    config: SimulationConfig | Mapping[str, Any] | None = None,
-    peers: int | None = None,
+    config: Training | Sequence[Training] = None,
+    peers: int | Iterable[int] | None = None,
     folder: str | Path | None = None,
     jobs: int | None = 1,
     engine: Literal["processes", "ray"] = "processes",
@@ -118,6 +123,7 @@ def benchmark(
     ray_address: str | None = None,
     ray_allow_remote: bool = False,
     noise_floor: bool = False,
+    influence: InfluenceMode | None = None,
 ) -> BenchmarkResult:
     """Compare unlearning protocols over settings and seeds, in one table.
 
@@ -130,22 +136,23 @@ def benchmark(
 
     Args:
         topology: The communication graphs, as ``simulate`` takes them. ``single`` is
-            one peer with all samples.
+            one peer with all samples. A dictionary gives names to your own graphs.
         data: ``PeerData``, which is the same for all seeds, or a dataset, which each
             seed partitions again.
         model: The models, as ``simulate`` takes them. A module starts from its own
             weights for every seed; see ``FlatModel.from_module(start="fresh")``.
         request: The forget requests, each applied to the trained run on its own. The
-            names are ``each-peer`` and ``poisoned``.
+            names are ``each-peer`` and ``poisoned``. A peer can be ``hub`` or ``leaf``.
+            With None, the table has the scores, costs and ε of training.
         protocols: The protocols and baselines. An unregistered dataclass is registered
             under its name in lower case, e.g. ``my-protocol``.
         metrics: Metrics to show in addition to the standard ones.
         seeds: Seeds of the replicates.
         rounds: Number of gossip rounds; only without ``config``.
-        config: The training settings, whose seed is replaced. None selects them as
-            ``simulate`` does.
-        peers: Number of peers of a topology given by name; by default that of the data
-            or of the other graphs, or else 8.
+        config: The training settings, whose seed is replaced, or a list of them. None
+            selects them as ``simulate`` does.
+        peers: Number of peers of a topology given by name, or a list of sizes; by
+            default that of the data or of the other graphs, or else 8.
         folder: Keeps the cases, so that a repeated call resumes, and computes only what
             was added or has changed. None uses a temporary folder.
         jobs: Number of cases run in parallel; None uses all cores of this machine or of
@@ -157,6 +164,8 @@ def benchmark(
         noise_floor: Whether to add the row ``retrain (noise floor)``, a retraining with
             an independent seed. Scores tie if they differ no more than it does from
             the reference.
+        influence: The mode of ``front-time`` and the other metrics of influence. None
+            is ``exact`` if every case has closed forms, else ``leave_out``.
 
     Returns:
         The table.
@@ -177,6 +186,8 @@ def benchmark(
     """
     validate.of_type(bool, noise_floor=noise_floor)
     named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
+    if request is None:
+        _check_needs_no_request(protocols, named, noise_floor)
     if noise_floor:
         protocols = [*listed_protocols(protocols), NOISE_FLOOR_PROTOCOL]
     tables = ObjectTables({})
@@ -184,7 +195,12 @@ def benchmark(
     release = active_release() if folder is None else algorithms_of_sweep(Path(folder))
     with algorithms_of(release):  # names stand for that release's settings
         points, rest = benchmark_points(tables, given, named, config, rounds, peers)
-    rest["evaluation"]["optional"] = _standard_metrics(folder, tables.objects.values())
+    if request is not None:
+        standard = _standard_metrics(folder, tables.objects.values())
+        rest["evaluation"]["optional"] = standard
+    if influence is not None:
+        validate.one_of(get_args(InfluenceMode), influence=influence)
+        rest["evaluation"]["influence"] = influence
     sweep = sweep_of_points(points, rest, tables.objects, seeds)
     check_settings(
         sweep if folder is None else with_folder_version_defaults(Path(folder), sweep)
@@ -216,7 +232,7 @@ def benchmark_points(
     metrics: Sequence[Any],
     config: object,
     rounds: int | None,
-    peers: int | None,
+    peers: int | Iterable[int] | None,
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Convert the arguments of ``benchmark``; ``lists`` are its first five.
 
@@ -224,26 +240,34 @@ def benchmark_points(
         All their combinations, and the tables that these share.
     """
     topology, data, model, request, protocols = lists
+    graphs = [t for one in _listed(topology=topology) for t in tables.graphs(one)]
     given = {
-        "topology": _listed(topology=topology),
         "data": _listed(data=data),
         "model": _listed(model=model),
-        "forget.0": [_request(one) for one in _listed(request=request)],
-        PROTOCOL: [
+        "training": [_training(one, rounds) for one in _listed(config=config)],
+    }
+    if request is not None:
+        given[REQUEST] = [_request(one) for one in _listed(request=request)]
+        given[PROTOCOL] = [
             one if isinstance(one, Mapping | type) else as_protocol_instance(one)
             for one in listed_protocols(protocols)
-        ],
-    }
-    axes = {
+        ]
+    axes = {"topology": graphs} | {
         axis: [tables.convert(axis.split("."), value) for value in values]
         for axis, values in given.items()
     }
-    points = _points(axes, tables.objects, peers)
+    for training in axes["training"]:
+        training.pop("seed", None)
     rest = {
-        "training": tables.convert(["training"], _training(config, rounds)),
+        "training": axes["training"][0],
         "evaluation": {"metrics": tables.convert(["evaluation", "metrics"], metrics)},
     }
-    rest["training"].pop("seed", None)
+    if len(axes["training"]) == 1:
+        del axes["training"]
+    if isinstance(peers, Iterable) and not isinstance(peers, str):
+        axes["topology"] = _in_each_size(graphs, _listed(peers=list(peers)))
+        peers = None
+    points = _points(axes, tables.objects, peers)
     return points, rest
 
 
@@ -282,14 +306,28 @@ def check_settings(sweep: Sweep) -> None:
     checked = set()
     for case in replace(sweep, seeds=sweep.seeds[:1]).cases():
         one = case.experiment
-        key = repr((one.topology, one.data, one.model, one.forget))
+        key = repr((one.topology, one.data, one.model, one.training, one.forget))
         if key not in checked:
             checked.add(key)
             with holding(sweep.objects):
                 topology, data, model = build_parts(one)
             plan_training(topology, data, model, one.training, one.execution)
-            resolved_requests(one, data, topology.labels)
+            resolved_requests(one, data, topology)
             warn_of_ambiguities(one.forget, topology.labels, data)
+
+
+def _check_needs_no_request(
+    protocols: object, metrics: Sequence[Any], noise_floor: bool
+) -> None:
+    """Reject the arguments that a study of training alone would ignore."""
+    needing = [name for name in INFLUENCE_METRICS if name in metrics]
+    needing += ["protocols"] * (protocols is not USUAL and bool(protocols))
+    needing += ["noise_floor"] * noise_floor
+    if needing:
+        raise InvalidArgumentError(
+            f"request: must be given for {needing[0]}, got None; pass e.g. "
+            f"ForgetRequest.whole_peer(0), or leave {needing[0]} out to study training"
+        )
 
 
 def _listed(**named: Any) -> list[Any]:
@@ -325,6 +363,31 @@ def _training(config: object, rounds: int | None) -> object:
     return config
 
 
+def _lacks_size(table: Any) -> bool:
+    """Return whether a topology's table names a family, but no number of peers."""
+    name = table.get("use", "") if isinstance(table, dict) else ""
+    if name == "single" or name not in topologies or "n" in table:
+        return False
+    return "n" in declared_settings(topologies.get(name))
+
+
+def _in_each_size(graphs: Sequence[Any], sizes: Sequence[int]) -> list[Any]:
+    """Return each family in every size, and each other graph once."""
+    for size in sizes:
+        validate.integer(peers=size, at_least=1)
+    if len(sizes) > 1 and not any(map(_lacks_size, graphs)):
+        raise InvalidArgumentError(
+            f"peers: must apply to a topology, got {validate.safe_repr(sizes)} for "
+            "graphs of a fixed size; name a family such as 'ring', or leave peers out"
+        )
+    sized = []
+    for table in graphs:
+        sized += (
+            [{**table, "n": int(n)} for n in sizes] if _lacks_size(table) else [table]
+        )
+    return sized
+
+
 def _points(
     axes: Mapping[str, Sequence[Any]], objects: dict[str, Any], peers: int | None
 ) -> list[dict[str, Any]]:
@@ -346,9 +409,9 @@ def _points(
             point["topology"] = {**table, "n": table.get("n", 1)}
             if size("data", point["data"]) not in (None, 1):
                 point["data"] = _pooled(point["data"]["name"], objects)
-        elif name in topologies and "n" in declared_settings(topologies.get(name)):
+        elif _lacks_size(table):
             n = peers or size("data", point["data"]) or graphs or _PEERS
-            point["topology"] = {**table, "n": table.get("n", n)}
+            point["topology"] = {**table, "n": n}
     return points
 
 
@@ -368,7 +431,9 @@ def sweep_of_points(
     """Return the sweep of these points, as a grid if they form one."""
     first = points[0]
     base = {axis: first[axis] for axis in ("topology", "data", "model")}
-    base |= {"forget": [first["forget.0"]], "unlearning": [first[PROTOCOL]], **rest}
+    if REQUEST in first:
+        base |= {"forget": [first[REQUEST]], "unlearning": [first[PROTOCOL]]}
+    base |= rest
     axes = {
         axis: list({repr(p[axis]): p[axis] for p in points}.values()) for axis in first
     }

@@ -103,18 +103,34 @@ class ObjectTables:
             return _changed_settings(value)
         return _plain_value(keys, value)
 
-    def _section(self, kind: str, value: Any) -> Any:
+    def _section(self, kind: str, value: Any, name: str = "") -> Any:
         if isinstance(value, str | os.PathLike):
             return {"use": os.fspath(value)}
         if not isinstance(value, _TYPES[kind]) and not issparse(value):
             return _plain_value((kind,), value)
-        if id(value) not in self._names:
+        if name or id(value) not in self._names:
             held = as_topology(value) if kind == "topology" else value
-            names = numbered(_display_name(value), "{} ({})")
+            name = validate.strip_control_chars(name) or _display_name(value)
+            names = numbered(name, "{} ({})")
             name = next(n for n in names if object_key(kind, n) not in self.objects)
             self.objects[object_key(kind, name)] = held
             self._names[id(value)] = value, name
         return {"use": OBJECT, "name": self._names[id(value)][1]}
+
+    def graphs(self, given: Any) -> list[Any]:
+        """Return the table of a topology, or those of a dictionary of named graphs."""
+        if not isinstance(given, Mapping) or not any(map(_is_graph, given.values())):
+            return [self.convert(["topology"], given)]
+        if isinstance(given.get("use"), str):  # a family that takes an array
+            return [self.convert(["topology"], given)]
+        for name, graph in given.items():
+            if not isinstance(name, str) or not name or not _is_graph(graph):
+                raise ConfigError(
+                    "topology: a dictionary must map names to graphs, got "
+                    f"{validate.safe_repr(name)}: {validate.safe_repr(graph)}; list "
+                    "families beside it, as in ['ring', {'mine': graph}]"
+                )
+        return [self._section("topology", graph, name) for name, graph in given.items()]
 
     def _metric_name(self, metric: Callable[..., Any]) -> str:
         """Name a metric; it is computed only where it is named."""
@@ -151,6 +167,10 @@ def register_entries(objects: Mapping[str, Any]) -> None:
         if kind in REGISTRIES:
             REGISTRIES[kind].names()  # discovery would find the name taken
             REGISTRIES[kind].replace(name, entry)
+
+
+def _is_graph(value: object) -> bool:
+    return isinstance(value, _TYPES["topology"]) or bool(issparse(value))
 
 
 def _plain_value(keys: Sequence[str], value: Any) -> Any:

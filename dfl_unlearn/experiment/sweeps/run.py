@@ -35,6 +35,7 @@ from dfl_unlearn.experiment.sweeps.failure_log import (
     append_failure_to_log,
     describe_error,
 )
+from dfl_unlearn.experiment.sweeps.influence_mode import influence_mode_of_sweep
 from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import (
     algorithms_of_sweep,
@@ -162,6 +163,10 @@ def run_sweep(
         inputs = {case.name: inputs_of(case.experiment, objects) for case in cases}
         digests = input_digests(inputs, root)
         plan = serialize_plan(sweep, cases, digests, algorithms)
+        with holding(objects):
+            influence = influence_mode_of_sweep(root, cases, max_graph_mb)
+        if influence is not None:
+            plan["influence"] = influence
         sent: dict[str, bytes] = {}
         if most > 1 or engine == "ray":
             used = {key: one for case in inputs.values() for key, one in case.items()}
@@ -219,6 +224,7 @@ def run_sweep(
                 "max_graph_mb": max_graph_mb,
                 "sharing": sharing,
                 "algorithms": algorithms,
+                "influence": influence,
             }
             return Task(arguments, {k: sent[k] for k in inputs[case.name] if k in sent})
 

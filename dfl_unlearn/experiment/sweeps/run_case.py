@@ -27,6 +27,7 @@ from dfl_unlearn.experiment import (
     resume_experiment,
     run_experiment,
 )
+from dfl_unlearn.experiment.definition import Study
 from dfl_unlearn.experiment.run_unlearning import Refusal
 from dfl_unlearn.experiment.sweeps.plan import case_name_of_config
 from dfl_unlearn.reporting.results.missing_results import error_class
@@ -34,6 +35,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import case_notes
 from dfl_unlearn.reporting.results.sweep_view import CASE
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
+from dfl_unlearn.tracing.influence_trace import InfluenceMode
 from dfl_unlearn.unlearning.algorithm_release import algorithms_of
 
 _log = logging.getLogger(__name__)
@@ -50,13 +52,14 @@ def run_case(
     max_graph_mb: int | None = None,
     sharing: Mapping[str, Any] | None = None,
     algorithms: int = RELEASE,
+    influence: InfluenceMode | None = None,
 ) -> None:
     """Run or resume a case in the folder ``place``, in this process with one thread.
 
     The folder is named after the case and need not exist. ``sharing`` holds the fields
     of a ``TrainingIndex``; None disables reuse of trainings. The other arguments are as
     in ``run_experiment``, but ``config`` may also be plain tables. Protocols use
-    the algorithms of the release ``algorithms``.
+    the algorithms of the release ``algorithms``; ``influence`` is the sweep's mode.
 
     Raises:
         ConfigMismatchError: If the folder holds another experiment.
@@ -87,6 +90,7 @@ def run_case(
                 refusals=refusals,
                 max_graph_mb=max_graph_mb,
                 index=index,
+                study=Study(influence=influence),
             )
         else:
             _remove_unstarted_case(folder)
@@ -96,6 +100,7 @@ def run_case(
                 refusals=refusals,
                 max_graph_mb=max_graph_mb,
                 index=index,
+                study=Study(influence=influence),
             )
         notes = case_notes(run, outcomes, tables)
     RunFolder(folder).write_json(

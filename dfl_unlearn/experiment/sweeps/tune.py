@@ -157,6 +157,12 @@ def tune(
     _check_budget(max_cost)
     tables = ObjectTables({})
     named = list(metrics) if isinstance(metrics, list | tuple) else [metrics]
+    if request is None:
+        raise InvalidArgumentError(
+            "request: must be given, got None; pass e.g. ForgetRequest.whole_peer(0)"
+        )
+    if config is not None:
+        validate.of_type((SimulationConfig, dict), config=config)
     release = _release_of(folder)
     with algorithms_of(release):  # names stand for that release's settings
         points, rest = benchmark_points(
@@ -273,7 +279,7 @@ class _Split:
             requests = [
                 request
                 for _, experiment in group
-                for request in resolved_requests(experiment, data, topology.labels)
+                for request in resolved_requests(experiment, data, topology)
             ]
             split = with_validation_as_test(data, requests, seed)
             split = splits.setdefault(split.fingerprint(), split)
@@ -282,7 +288,7 @@ class _Split:
             plan = plan_training(
                 topology, split, model, first.training, first.execution
             )
-            remaining = resolved_requests(first, split, topology.labels)[0]
+            remaining = resolved_requests(first, split, topology)[0]
             plans.append((plan, split.without(remaining)))
         plan, retain = plans[0]
         config, model = plan.config, plan.model

@@ -198,6 +198,8 @@ def _describe_protocol_statuses(sweep: SweepLines, name: str) -> str:
                 statuses = found.setdefault(attempt.name, [])
                 if attempt.claim not in statuses:
                     statuses.append(attempt.claim)
+    if not found and any(not line.claim.status for line in sweep.lines):
+        return "none; the cases only train"
     if not found:
         return "none has a result yet"
     return "; ".join(

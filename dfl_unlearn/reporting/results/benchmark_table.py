@@ -6,12 +6,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.stats import format_bytes
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, World
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
+from dfl_unlearn.evaluation.training_scores import (
+    EPSILON,
+    PRIVACY_NOTE,
+    describe_privacy,
+)
 from dfl_unlearn.reporting.results.benchmark_trials import (
     Trial,
     is_request_axis,
@@ -36,6 +43,13 @@ from dfl_unlearn.reporting.results.comparison_rows import (
 from dfl_unlearn.reporting.results.default_attack import suitable_attack
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_display_names,
+    axis_value_text,
+)
+from dfl_unlearn.reporting.results.influence_notes import (
+    joined_modes,
+    mixed_modes_note,
+    mode_words,
+    no_arrival_note,
 )
 from dfl_unlearn.reporting.results.matching_retraining import match_of, signal_metric
 from dfl_unlearn.reporting.results.missing_results import missing_note
@@ -45,6 +59,11 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     unproven_assumption_notes,
 )
 from dfl_unlearn.reporting.results.seed_summaries import Cell, aggregate_seeds
+from dfl_unlearn.reporting.results.sweep_dimensions import (
+    GAP,
+    Dimension,
+    setting_dimensions,
+)
 from dfl_unlearn.reporting.results.sweep_join import number_repeated_names
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     CLAIMS,
@@ -58,6 +77,7 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     forgetting_note,
     without_repeated_advice,
 )
+from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.forgetting_note import TRIGGER
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
@@ -76,6 +96,7 @@ FRAME_METRICS = (
 )
 """The standard columns of the data frame; named ones come before the two costs."""
 _TIME = COLUMNS["cost-simulated-seconds"]
+_SECTIONS = ("topology", "data", "model", "training")
 _MOST_REASONS = 20
 CURVES = ("test-accuracy", "forget-accuracy", "attack-success")
 
@@ -88,6 +109,28 @@ class Block:
     setting: Mapping[str, str]
     rows: tuple[Row, ...]
     trials: tuple[Trial, ...]
+
+    @property
+    def requester(self) -> float:
+        """The index of the requester; NaN if there is none, or several."""
+        peers = {trial.attempt.requester for trial in self.trials if trial.attempt}
+        peer = peers.pop() if len(peers) == 1 else None
+        return math.nan if peer is None else peer
+
+    def value(self, dimension: Dimension, row: Row) -> Any:
+        """Return a setting of a row; NaN if it has none."""
+        trials = self.trials
+        if dimension.is_of_protocol and dimension.axis not in self.setting:
+            trials = tuple(trial for trial in trials if trial.method == row.method)
+        cases = (t.case for t in trials if t.case.name in dimension.values)
+        value = dimension.value_in({case.seed: case.name for case in cases}.values())
+        return math.nan if value is None else value
+
+    def by_seed(self) -> Iterator["Block"]:
+        """Yield this setting's rows for each seed alone."""
+        for seed in dict.fromkeys(trial.case.seed for trial in self.trials):
+            own = tuple(trial for trial in self.trials if trial.case.seed == seed)
+            yield replace(self, rows=_rows(own), trials=own)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -111,14 +154,18 @@ class BenchmarkTable(ExportableTable):
         """Return the table of any sweep or its folder, also of an unfinished one."""
         view = sweep if isinstance(sweep, SweepView) else SweepView.open(sweep)
         names = zip(view.axes, axis_display_names(view.axes, view.plans), strict=True)
-        blocks = _blocks(list(read_trials(view)), dict(names))
-        notes = tuple(dict.fromkeys(_notes(blocks)))
+        blocks = _blocks(list(read_trials(view)), dict(names), _training_words(view))
+        notes = tuple(dict.fromkeys([*_study_notes(view, blocks), *_notes(blocks)]))
         return cls(
             view=view, columns=_columns(view, blocks), blocks=blocks, notes=notes
         )
 
-    def to_frame(self) -> "pd.DataFrame":
+    def to_frame(self, *, seeds: bool = False) -> "pd.DataFrame":
         """Return one row per setting and method.
+
+        Args:
+            seeds: Whether each seed has its own rows, with the columns ``seed`` and
+                ``requester`` (a peer's index), and none that compare seeds.
 
         Returns:
             The columns ``setting``, one per varied axis, ``request``, ``method`` and
@@ -131,9 +178,14 @@ class BenchmarkTable(ExportableTable):
             class add ``matches-retraining`` (``yes``, ``no`` or ``unclear``), and
             the differences ``signal-left`` and ``accuracy-change``, with
             half the width of their 90 % intervals under ``<name>-interval``.
+            Then come each number that varies, ``peers``, ``spectral-gap`` and, with
+            metrics of influence, ``influence-mode``.
         """
         import pandas as pd
 
+        validate.of_type(bool, seeds=seeds)
+        if seeds:
+            return self._frame_by_seed()
         rows = [(block, row) for block in self.blocks for row in block.rows]
         partial = {m for _, r in rows for m, c in r.cells.items() if c.count < c.total}
         absent = Cell(mean=math.nan, std=math.nan, count=0, total=0)
@@ -150,7 +202,27 @@ class BenchmarkTable(ExportableTable):
             record |= row.privacy_columns
             record |= {"reason": row.reason, "best": " ".join(best)}
             records.append(record | (row.match.columns() if row.match else {}))
-        return pd.DataFrame(records).fillna({"matches-retraining": ""})
+        frame = pd.DataFrame(records).fillna({"matches-retraining": ""})
+        return frame.assign(**self._setting_columns(rows))
+
+    def _setting_columns(self, rows: Sequence[tuple[Block, Row]]) -> dict[str, Any]:
+        """Return each row's numeric settings and its mode of influence."""
+        columns: dict[str, Any] = {}
+        taken = {*self.view.axes, *(column.metric for column in self.columns)} - {GAP}
+        for dimension in self.view.dimensions:
+            if dimension.is_number and dimension.name not in taken:
+                columns[dimension.name] = [b.value(dimension, r) for b, r in rows]
+        modes = [joined_modes(t.influence_mode for t in b.trials) for b, _ in rows]
+        return columns | ({INFLUENCE_MODE: modes} if any(modes) else {})
+
+    def _frame_by_seed(self) -> "pd.DataFrame":
+        blocks = [one for block in self.blocks for one in block.by_seed()]
+        frame = replace(self, blocks=tuple(blocks)).to_frame()
+        rows = [(block, row) for block in blocks for row in block.rows]
+        frame["seed"] = [block.trials[0].case.seed for block, _ in rows]
+        frame["requester"] = [block.requester for block, _ in rows]
+        pooled = [f"{c.metric}-{x}" for c in self.columns for x in ("std", "count")]
+        return frame.drop(columns=["best", *pooled], errors="ignore")
 
     def recovery(self) -> "pd.DataFrame":
         """Return the recovery curves, with one row per run and round.
@@ -209,7 +281,25 @@ class BenchmarkTable(ExportableTable):
         return [t.method for b in self.blocks for t in b.trials if t.crashed]
 
 
-def _blocks(trials: Sequence[Trial], names: Mapping[str, str]) -> tuple[Block, ...]:
+def _training_words(view: SweepView) -> dict[str, str]:
+    """Describe each case by the settings in which an axis of trainings differs."""
+    if "training" not in view.axes:
+        return {}
+    dimensions = setting_dimensions(view.cases, ["training"])
+    return {
+        case.name: ", ".join(
+            f"{dimension.title}={axis_value_text(dimension.values[case.name])}"
+            for dimension in dimensions
+            if case.name in dimension.values
+        )
+        or "default training"
+        for case in view.cases
+    }
+
+
+def _blocks(
+    trials: Sequence[Trial], names: Mapping[str, str], trainings: Mapping[str, str]
+) -> tuple[Block, ...]:
     settings: dict[tuple[str, tuple[str, ...]], list[Trial]] = {}
     for trial in trials:
         key = trial.case.setting, tuple(trial.setting.values())
@@ -224,11 +314,12 @@ def _blocks(trials: Sequence[Trial], names: Mapping[str, str]) -> tuple[Block, .
                 for axis, text in own[0].setting.items()
                 if not is_request_axis(axis)
             }
+            texts = dict(setting if request else own[0].setting)
+            if trainings:
+                texts["training"] = trainings[own[0].case.name]
             words = [
-                text
-                if axis in ("topology", "data", "model")
-                else f"{names[axis]}={text}"
-                for axis, text in (setting if request else own[0].setting).items()
+                text if axis in _SECTIONS else f"{names[axis]}={text}"
+                for axis, text in texts.items()
             ]
             words = [own[0].case.sweep] * (len({k[0] for k in settings}) > 1) + words
             title = ", ".join(words) or "All cases"
@@ -295,10 +386,10 @@ def _scores(trial: Trial, world: World) -> dict[str, float]:
         # An attack's value means nothing without that of the retrained model.
         if not metric.startswith(ATTACKS) or metric in trial.scores.get("reference", ())
     }
-    if world != "after" or "cost" not in trial.record:
+    if world != "after" or trial.attempt is None or trial.attempt.cost is None:
         return scores
     with reraise_as_corruption(trial.case.folder):
-        costs = cost_scores(Cost(**trial.record["cost"]))
+        costs = cost_scores(trial.attempt.cost)
         return {metric: float(value) for metric, value in costs.items()} | scores
 
 
@@ -311,11 +402,14 @@ def _cells(runs: Iterable[Mapping[str, float]]) -> dict[str, Cell]:
 
 
 def _method_row(method: str, trials: Sequence[Trial]) -> Row:
-    done = [trial for trial in trials if trial.attempt]
+    done = [trial for trial in trials if trial.attempt or trial.is_training]
     reason = next((trial.reason for trial in trials if trial.reason), "")
     cells = _cells(_scores(trial, "after") for trial in done)
     row = Row(method=method, world="after", cells=cells, runs=len(done), reason=reason)
     attempts = [trial.attempt for trial in done if trial.attempt]
+    if done and not attempts:
+        spent = row.scores.get(EPSILON)
+        return replace(row, epsilon=spent, guarantee=describe_privacy(spent))
     if not attempts:
         return row
     claim = min((attempt.claim for attempt in attempts), key=CLAIMS.index)
@@ -353,7 +447,7 @@ def _columns(view: SweepView, blocks: Sequence[Block]) -> tuple[Column, ...]:
     measured = {name for block in blocks for row in block.rows for name in row.cells}
     columns = (*standard[:-2], *added, *standard[-2:])
     columns = tuple(c for c in columns if c.metric in units)
-    if COSTS[0] in columns and _TIME not in columns:
+    if (COSTS[0] in columns or _TIME.metric in units) and _TIME not in columns:
         columns += (_TIME,)  # every attempt records it, so it needs no metric
     return tuple(c for c in columns if c.metric in measured)
 
@@ -387,6 +481,24 @@ def _forgetting_notes(blocks: Sequence[Block]) -> Iterator[str]:
     for note, own in zip(firsts, notes.values(), strict=True):
         others = counted(len(own) - 1, "more setting")
         yield note + f" This also concerns {others}." * (len(own) > 1)
+
+
+def _study_notes(view: SweepView, blocks: Sequence[Block]) -> Iterator[str]:
+    """Yield how influence was traced, and what the rows of training show."""
+    trials = [trial for block in blocks for trial in block.trials]
+    modes = {trial.influence_mode for trial in trials}
+    if any(modes):
+        yield f"Influence is {mode_words(modes)}. {mixed_modes_note(modes)}".strip()
+    rows = [row for block in blocks for row in block.rows]
+    fronts = [row.cells[FRONT_TIME] for row in rows if FRONT_TIME in row.cells]
+    runs = sum(cell.total for cell in fronts)
+    if missing := runs - sum(cell.count for cell in fronts):
+        yield no_arrival_note(missing, runs)
+    measured = {m for t in trials if t.is_training for m in t.scores["after"]}
+    if measured and (absent := sorted({*_named_metrics(view)} - measured)):
+        yield f"Training alone gave no value of {', '.join(absent)}."
+    if EPSILON in measured:
+        yield PRIVACY_NOTE
 
 
 def _notes(blocks: Sequence[Block]) -> Iterator[str]:

@@ -9,6 +9,11 @@ from dfl_unlearn._core.files.atomic_write import to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
+from dfl_unlearn.evaluation.training_scores import TRAINING
+from dfl_unlearn.reporting.results.influence_notes import (
+    joined_modes,
+)
 from dfl_unlearn.reporting.results.missing_results import is_deliberate, missing_reason
 from dfl_unlearn.reporting.results.setting_labels import (
     differing_keys,
@@ -19,6 +24,7 @@ from dfl_unlearn.reporting.results.sweep_cases import Case, shown
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     Attempt,
     protocol_label,
+    stated_requests,
 )
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR, NOISE_FLOOR_PROTOCOL
@@ -43,11 +49,12 @@ class Trial:
         request: Description of that request.
         kind: Its kind, as the experiment names it.
         request_id: Id of the request executed; ``each-peer`` has one per peer.
-        attempt: The attempt; None if there is a ``reason``.
+        attempt: The attempt; None if there is a ``reason``, or no request.
         record: Its ``outcome.json``.
         scores: Its metrics.
         reason: Why there is no result, or "".
         crashed: Whether that is a fault, rather than the protocol's own verdict.
+        influence_mode: The mode of its metrics of influence, or "".
     """
 
     case: Case
@@ -62,6 +69,12 @@ class Trial:
     scores: Scores = field(default_factory=dict)
     reason: str = ""
     crashed: bool = False
+    influence_mode: str = ""
+
+    @property
+    def is_training(self) -> bool:
+        """Whether it holds the scores of a case without a request."""
+        return self.attempt is None and bool(self.scores)
 
 
 def is_request_axis(axis: str) -> bool:
@@ -77,6 +90,10 @@ def read_trials(view: SweepView) -> Iterator[Trial]:
     for name, request, protocol, world, metric, value in rows[columns].to_numpy(object):
         worlds = scores.setdefault((name, request), {}).setdefault(protocol, {})
         worlds.setdefault(world, {})[metric] = float(value)
+    modes = {}
+    if INFLUENCE_MODE in rows:
+        traced = rows.groupby(["case", "request"])[INFLUENCE_MODE]
+        modes = traced.agg(joined_modes).to_dict()
     chosen = [axis for axis in view.axes if _METHOD_AXIS.fullmatch(axis)]
     forms = {case.name: _protocol_forms(case, chosen) for case in view.cases}
     listed = [f for own in forms.values() for f in own if f != NOISE_FLOOR_PROTOCOL]
@@ -97,7 +114,8 @@ def read_trials(view: SweepView) -> Iterator[Trial]:
                     apart = f" {one.attempt.algorithm}" if one.attempt else " "
                     name = one.method.removesuffix(apart)
                     method = dict(own).get(name, name) + one.method[len(name) :]
-                    yield replace(one, method=method)
+                    mode = modes.get((case.name, one.request_id), "")
+                    yield replace(one, method=method, influence_mode=mode)
             continue
         kind, _, message = case.error.partition(": ")
         crashed = bool(case.traceback or (case.error and not is_deliberate(kind)))
@@ -105,7 +123,8 @@ def read_trials(view: SweepView) -> Iterator[Trial]:
         if case.error:
             reason = missing_reason(kind, message, crashed=crashed)
         planned = () if own else view.plan.get("base", {}).get("unlearning", ())
-        for name in [name for _, name in own] or map(protocol_label, planned):
+        labels = [name for _, name in own] or [*map(protocol_label, planned)]
+        for name in labels or [TRAINING]:
             yield replace(trial, method=name, reason=reason, crashed=crashed)
 
 
@@ -115,10 +134,9 @@ def _finished_trials(
     scores: Mapping[tuple[str, str], Mapping[str, Scores]],
 ) -> Iterator[Trial]:
     folder = RunFolder(blank.case.folder)
-    asked = {
-        form.get("request_id") or f"r{k}": form
-        for k, form in enumerate(folder.read_json("config.json").get("forget", ()))
-    }
+    asked = stated_requests(folder.read_json("config.json"))
+    if trained := scores.get((blank.case.name, ""), {}).get(TRAINING):
+        yield replace(blank, method=TRAINING, scores=trained)
 
     def of_request(name: str, **fields: Any) -> Trial:
         group = name if name in asked else name.rpartition(".")[0]
@@ -162,6 +180,12 @@ def _describe_request(form: Mapping[str, Any]) -> str:
             else f"class {form['class_id']}"
         )
         return name + f" of {owners}" * ("peers" in form)
+    if kind == "graph":
+        parts = [
+            counted(len(form[f"{x}s"]), x) for x in ("node", "edge") if f"{x}s" in form
+        ]
+        what = "features of " * ("features" in form) + " and ".join(parts)
+        return what + f" of {owners}" * ("peer" in form)
     if kind == "records":
         return counted(len(form["ids"]), "record")
     words = {"each-peer": "each peer in turn", "poisoned": "the poisoned samples"}

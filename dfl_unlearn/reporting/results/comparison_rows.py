@@ -37,6 +37,7 @@ from dfl_unlearn.reporting.results.ties import (
     describe_ties,
     with_ties,
 )
+from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.forgetting_note import CLASS, CLEAR_DROP, TRIGGER
@@ -312,7 +313,7 @@ class Row:
         if cell is None:
             return ""
         if not math.isfinite(cell.mean):
-            words = "not reached" if column.metric == RECOVERY else "-"
+            words = "not reached" if column.metric in (RECOVERY, FRONT_TIME) else "-"
             return words if math.isnan(cell.mean) else str(cell.mean)
         text = column.format_number(cell.mean, rounded=cell.std > 0)
         if cell.std > 0 or (cell.std == 0 and column not in COSTS):

@@ -31,6 +31,11 @@ def is_crash(error: BaseException) -> bool:
     return bool(callers) and packages[-1] == "dfl_unlearn"
 
 
+def is_refusal(error: BaseException) -> bool:
+    """Return whether an error says that a protocol does not apply."""
+    return not is_crash(error) and not isinstance(error, errors.NumericalError)
+
+
 def error_class(error: BaseException) -> str:
     """Return the name of an error's class, or of the package's that it extends."""
     ours = (c for c in type(error).__mro__ if c.__module__ == errors.__name__)

@@ -19,6 +19,7 @@ from dfl_unlearn.engine.training.convergence_warnings import (
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable, World
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.results.comparison_rows import (
     COLUMNS,
     COSTS,
@@ -38,13 +39,20 @@ from dfl_unlearn.reporting.results.default_attack import attack_for
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     certificate_status,
 )
+from dfl_unlearn.reporting.results.influence_notes import (
+    mode_words,
+)
 from dfl_unlearn.reporting.results.run_view import ResultsView, network_scores
 from dfl_unlearn.reporting.results.seed_summaries import Cell
+from dfl_unlearn.reporting.results.sweep_dimensions import (
+    GAP,
+)
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.weak_forgetting_warning import (
     outcome_forgetting_note,
     without_repeated_advice,
 )
+from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.forgetting_note import CLASS, TRIGGER
@@ -240,6 +248,7 @@ def _build_table(
         what = f"{what[:-1]}, " if what.endswith(")") else f"{what} ("
         what += f"{count:,} sample{'' if count == 1 else 's'})"
     measured = {metric for result in results for metric in result.scores["after"]}
+    measured |= reference_rows[0].cells.keys() & {*INFLUENCE_METRICS, GAP}
     shown = [column for column in columns if column.metric in measured]
     before, *others = (row.scores.get(TRIGGER, math.nan) for row in reference_rows)
     if others and others[0] > 0.8 * before:  # the retain set also teaches the backdoor
@@ -249,6 +258,7 @@ def _build_table(
         for name in view.shown_metrics
         if name not in measured
     ]
+    traced = mode_words(row.get(INFLUENCE_MODE, "") for row in results[0].table.rows)
     return ComparisonTable(
         request=request,
         what=what,
@@ -257,6 +267,7 @@ def _build_table(
         notes=(
             *view.remarks,
             *absent,
+            *[f"Influence is {traced}."] * bool(traced),
             *[_ORIGINAL_GRAPH] * request.about_graph,
             *(
                 protocol_dependence_note(m, {r.row.method: r.scores for r in results})

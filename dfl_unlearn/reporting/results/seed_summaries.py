@@ -12,6 +12,11 @@ import numpy as np
 
 from dfl_unlearn.evaluation.tables.before_after_summary import ranking_direction
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
+from dfl_unlearn.reporting.results.influence_notes import (
+    joined_modes,
+    mixed_modes_note,
+)
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 
 if TYPE_CHECKING:
@@ -132,10 +137,18 @@ def summarize_over_seeds(
     told = told + " of " + lines["rows"].astype(str) + " seeds"
     told = told.where(lines["infinite"] > 0, "")
     lines["note"] = told.mask(lines["withheld"], "no reference")
+    traced = [INFLUENCE_MODE] * (INFLUENCE_MODE in rows)
+    if traced:
+        modes = network[INFLUENCE_MODE].astype("str").groupby(groups.ngroup())
+        lines[INFLUENCE_MODE] = modes.agg(joined_modes).to_numpy()
+        lines["note"] = [
+            "; ".join(filter(None, (note, mixed_modes_note([mode]))))
+            for note, mode in zip(lines["note"], lines[INFLUENCE_MODE], strict=True)
+        ]
     lines["asked"] = lines["point"].map(pd.Series(point_numbers).value_counts())
     front = points.loc[lines["point"]].reset_index(drop=True)
     texts = lines.astype(dict.fromkeys((*_LINE, "how", "note", "claim"), "str"))
-    return front.join(texts[[*_LINE, *VALUES, *private]])
+    return front.join(texts[[*_LINE, *VALUES, *private, *traced]])
 
 
 def _add_reference_gap(rows: "pd.DataFrame") -> "pd.DataFrame":

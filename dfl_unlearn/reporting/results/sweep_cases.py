@@ -176,16 +176,23 @@ def read_sweep_plan(root: Path) -> Mapping[str, Any]:
 
 
 def without_ids(plan: Mapping[str, Any], *, axes_only: bool = False) -> dict[str, Any]:
-    """Return a plan in which each list of a request's ids is replaced by a number."""
+    """Return a plan in which a number replaces each list of ids, nodes or edges."""
     numbers: dict[str, int] = {}
 
     def hidden(key: str, value: Any) -> Any:
         if isinstance(value, Mapping):
-            return {name: hidden(name, item) for name, item in value.items()}
+            return {name: hidden(f"{key}.{name}", item) for name, item in value.items()}
         if not isinstance(value, list):
             return value
-        nested = any(isinstance(item, list | Mapping) for item in value)
-        if nested or key.rpartition(".")[2] != "ids":
+        field = key.rpartition(".")[2]
+        items = value
+        if field == "edges":  # each is a list itself
+            items = [end for edge in value if isinstance(edge, list) for end in edge]
+        nested = any(isinstance(item, list | Mapping) for item in items)
+        is_identifying = field == "ids" or (
+            "forget" in key and field in ("nodes", "edges")
+        )
+        if nested or not is_identifying:
             return [hidden(key, item) for item in value]
         number = numbers.setdefault(repr(value), len(numbers) + 1)
         return f"(list {number}, of length {len(value)})"
@@ -201,6 +208,7 @@ def _check_plan(plan: Mapping[str, Any]) -> None:
     _check_type(list, seeds=plan["seeds"], cases=plan["cases"])
     _check_counts(**{f"seeds[{k}]": seed for k, seed in enumerate(plan["seeds"])})
     validate.integer(algorithms=plan.get("algorithms", 1), at_least=1, at_most=RELEASE)
+    validate.one_of(("exact", "leave_out"), influence=plan.get("influence", "exact"))
     names = set()
     for entry in plan["cases"]:
         _check_type(str, case=entry["case"])

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import product
 from typing import Any
@@ -24,6 +24,7 @@ from dfl_unlearn.reporting.results.sweep_cases import Case, is_of_first_release
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import LEDGER
 from dfl_unlearn.unlearning.contracts import label_of
+from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.protocol_json import is_retired, protocol_of
 from dfl_unlearn.unlearning.support import support_of
 
@@ -51,7 +52,8 @@ class Attempt:
     ``release`` is 1 or 2 for those of version 0.1.0 (see ``RELEASE``), and 3 for all
     later ones. ``algorithm`` names what ran, if that is not the present default.
     A private case has the ``retained_epsilon`` after the request, and the
-    ``training_epsilon`` that was its target, if any.
+    ``training_epsilon`` that was its target, if any. ``requester`` is the index of the
+    first owner, and ``stated_requester`` the peer as the experiment gave it.
     """
 
     name: str
@@ -62,6 +64,9 @@ class Attempt:
     algorithm: str = ""
     retained_epsilon: float | None = None
     training_epsilon: float | None = None
+    requester: int | None = None
+    stated_requester: int | str | None = None
+    cost: Cost | None = field(default=None, compare=False)
 
     @property
     def claim(self) -> str:
@@ -83,11 +88,14 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
     with reraise_as_corruption(folder.root):
         config = folder.read_json("config.json")
         first = "format" not in config and is_of_first_release(folder.root)
-        found, releases = [], {}
+        found, releases, details = [], {}, {}
+        stated = stated_requests(config)
         for place in folder.path("outcomes").glob("*/outcome.json"):
             at = f"outcomes/{place.parent.name}"
             told = folder.read_json(f"{at}/outcome.json")
-            request = folder.read_json(f"{at}/request.json")["request_id"]
+            resolved = folder.read_json(f"{at}/request.json")
+            request = resolved["request_id"]
+            details[at] = _details(resolved, stated.get(request), told)
             found.append((told["order"], at, told["protocol"], str(request)))
             releases[at] = 1 if first else 2 if told.get("format", 1) == 1 else 3
         found.sort(key=lambda attempt: attempt[:2])
@@ -106,9 +114,30 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
                 algorithm=_algorithm(form, releases[at], claims[at]),
                 retained_epsilon=_retained_epsilon(folder, at, form),
                 training_epsilon=target,
+                **details[at],
             )
             for _, at, form, request in found
         )
+
+
+def stated_requests(config: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    """Return the tables of an experiment's requests, by id."""
+    forms = enumerate(config.get("forget", ()))
+    return {form.get("request_id") or f"r{k}": form for k, form in forms}
+
+
+def _details(
+    resolved: Mapping[str, Any],
+    stated: Mapping[str, Any] | None,
+    outcome: Mapping[str, Any],
+) -> dict[str, Any]:
+    """Return an attempt's requester and cost; ``each-peer`` has no stated request."""
+    requester = next(iter(resolved.get("peers", ())), None)
+    return {
+        "requester": requester,
+        "stated_requester": requester if stated is None else stated.get("peer"),
+        "cost": Cost(**outcome["cost"]) if "cost" in outcome else None,
+    }
 
 
 def _retained_epsilon(
@@ -229,7 +258,7 @@ def _protocol_names(
 
     Settings that an axis varies are omitted, so a curve along it keeps one name.
     """
-    fields = [field.strip() for axis in axes for field in axis.split(",")]
+    fields = [path.strip() for axis in axes for path in axis.split(",")]
     varied = {f.split(".", 2)[-1] for f in fields if f.startswith("unlearning.")}
     alike: dict[str, dict[str, dict[str, Any]]] = {}
     for form in forms:

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
+from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.evaluation.tables.metric_table import (
     COLUMNS,
@@ -23,13 +24,17 @@ from dfl_unlearn.evaluation.tables.metric_table import (
     TEXT_COLUMNS,
     WORLDS,
 )
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE, storable_row
 from dfl_unlearn.reporting.results.sweep_cases import Case
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     Attempt,
     protocol_names_by_row,
     row_names_differ,
 )
+from dfl_unlearn.reporting.results.sweep_training import rows_of_stored_training
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.tracing.reach_time_summary import UNRECORDED
+from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -41,6 +46,7 @@ NAME = "name"
 KEY = ("case", "protocol", "request", "world", "set", "metric", "peer")
 """Columns that together identify a row uniquely."""
 
+_OPTIONAL = (NAME, INFLUENCE_MODE)
 _BLOCK_BYTES = 2**20  # Arrow's parsing block; a line must fit in it
 
 
@@ -69,6 +75,7 @@ class CaseRows:
             words = {c: _required_column(rows, c) for c in TEXT_COLUMNS}
             words["case"] = pa.repeat(case.name, len(rows))
             words[NAME] = rows[NAME].combine_chunks().fill_null("")
+            words[INFLUENCE_MODE] = _influence_modes(rows)
             if row_names_differ(attempts):
                 names = protocol_names_by_row(rows.to_pylist(), attempts)
                 words["protocol"] = pa.array(names, pa.string())
@@ -82,6 +89,7 @@ class CaseRows:
         return cls(tuple(attempts), columns, texts)
 
 
+@reusing_data()
 def read_rows(
     cases: Iterable[tuple[Case, Sequence[Attempt]]],
     ahead: Mapping[str, CaseRows] | None = None,
@@ -91,15 +99,20 @@ def read_rows(
     Returns:
         The columns ``COLUMNS``, strings as categories, and ``name`` if peers are named.
         ``case`` and ``seed`` are the sweep's; ``protocol`` is an attempt's name.
-        Non-finite values are NaN, ``inf`` or ``-inf``.
+        Non-finite values are NaN, ``inf`` or ``-inf``. Metrics of influence add the
+        column ``influence-mode``.
 
     Raises:
         StoreCorruptError: If a line is damaged, or a row lacks a value.
     """
     import pandas as pd
 
-    codes: dict[str, dict[str, int]] = {column: {} for column in (*TEXT_COLUMNS, NAME)}
-    parts: dict[str, list[NDArray[Any]]] = {column: [] for column in (*COLUMNS, NAME)}
+    codes: dict[str, dict[str, int]] = {
+        column: {} for column in (*TEXT_COLUMNS, *_OPTIONAL)
+    }
+    parts: dict[str, list[NDArray[Any]]] = {
+        column: [] for column in (*COLUMNS, *_OPTIONAL)
+    }
     for case, attempts in cases:
         rows = (ahead or {}).get(case.name)
         if rows is None or [a.name for a in rows.attempts] != [
@@ -111,8 +124,9 @@ def read_rows(
                 places = [known.setdefault(t, len(known)) for t in rows.texts[column]]
                 values = np.array(places, dtype=np.int64)[values]
             parts[column].append(values)
-    if set(codes[NAME]) <= {""}:
-        del parts[NAME]
+    for column in _OPTIONAL:
+        if set(codes[column]) <= {""}:
+            del parts[column]
     joined = {
         column: np.concatenate(part) if part else np.empty(0, np.int64)
         for column, part in parts.items()
@@ -136,10 +150,13 @@ def _metric_rows(place: Path) -> "pa.Table":
     import pyarrow as pa
     from pyarrow.json import ParseOptions, ReadOptions, read_json
 
-    kinds = dict.fromkeys((*TEXT_COLUMNS, NAME, "note"), pa.string())
+    kinds = dict.fromkeys((*TEXT_COLUMNS, *_OPTIONAL, "note"), pa.string())
     kinds |= dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
     schema = pa.schema(kinds)
     bodies = [body for body in _read_verified_lines(place) if _is_metric_row(body)]
+    if not bodies:
+        trained = rows_of_stored_training(RunFolder(place.parent))
+        bodies = [json.dumps(storable_row(row)).encode() for row in trained]
     if not bodies:
         return schema.empty_table()
     block = max(_BLOCK_BYTES, 2 * max(map(len, bodies)))
@@ -148,6 +165,16 @@ def _metric_rows(place: Path) -> "pa.Table":
         ReadOptions(use_threads=False, block_size=block),
         ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
     )
+
+
+def _influence_modes(rows: "pa.Table") -> "pa.Array":
+    """Return the mode of each row of a metric of influence, and "" for the others."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    is_traced = pc.is_in(rows["metric"].combine_chunks(), pa.array(INFLUENCE_METRICS))
+    modes = rows[INFLUENCE_MODE].combine_chunks().fill_null(UNRECORDED)
+    return pc.if_else(is_traced, modes, "")
 
 
 def _is_metric_row(body: bytes) -> bool:

@@ -7,8 +7,8 @@ from dfl_unlearn._core.terminal_text import wrap_lines
 from dfl_unlearn._core.validate import strip_control_chars
 from dfl_unlearn._core.wording import counted
 from dfl_unlearn.engine.sample_privacy import format_epsilon
+from dfl_unlearn.evaluation.training_scores import PRIVACY_NOTE
 from dfl_unlearn.reporting.results.comparison_rows import RETAINED_EPSILON, Column
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import sweep_notes
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SummaryLine,
@@ -38,6 +38,13 @@ class SweepOverview:
             for row, epsilon in zip(self.rows, retained, strict=False):
                 row[RETAINED_EPSILON] = format_epsilon(epsilon)
         self.notes = sweep_notes(sweep)
+        if any(line.claim.training_epsilon and not line.claim.status for line in lines):
+            self.notes.append(PRIVACY_NOTE)
+        refused = Counter(one.protocol for case in view.cases for one in case.refused)
+        self.notes += [
+            f"{protocol} rejected {counted(count, 'request')}; case_frame says why."
+            for protocol, count in refused.items()
+        ]
         if hidden := len(lines) - len(self.rows):
             self.notes.append(f"summary() has {counted(hidden, 'more row')}.")
         if states["failed"]:
@@ -69,6 +76,14 @@ def _cells(sweep: SweepLines, line: SummaryLine) -> dict[str, str]:
     cells = {
         name: sweep.short_value(k, place) for k, name in enumerate(sweep.axis_names)
     }
+    if not request:
+        own = {one.metric: one for one in sweep.lines if one.group == line.group}
+        for metric in (line.metric, "cost-payload-bytes", "cost-simulated-seconds"):
+            value = own[metric].after if metric in own else None
+            column = Column.of(metric, line.unit)
+            title = column.title.replace("time", "simulated time")
+            cells[title] = column.format_value(value.mean if value else None)
+        return cells | {"guarantee": line.claim.words}
     cells |= {"method": protocol, "request id": request}
     column = Column.of(line.metric, line.unit)
     means = {world: value.mean for world, value in line.worlds.items()}
@@ -76,5 +91,5 @@ def _cells(sweep: SweepLines, line: SummaryLine) -> dict[str, str]:
         f"{column.title} before": column.format_value(means.get("before")),
         "after": column.format_value(means.get("after")),
         "retrained": column.format_value(means.get("reference")),
-        "guarantee": CLAIM_WORDS[line.claim.status],
+        "guarantee": line.claim.words,
     }

@@ -18,6 +18,7 @@ from dfl_unlearn.evaluation.tables.metric_table import (
     TEXT_COLUMNS,
     ResultsTable,
 )
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.results.seed_summaries import summarize_over_seeds
 from dfl_unlearn.reporting.results.sweep_cases import (
     CASE,
@@ -34,6 +35,11 @@ from dfl_unlearn.reporting.results.sweep_cases import (
     shown,
     topology_family,
     without_ids,
+)
+from dfl_unlearn.reporting.results.sweep_dimensions import (
+    Dimension,
+    network_dimensions,
+    setting_dimensions,
 )
 from dfl_unlearn.reporting.results.sweep_join import joined_cases, number_repeated_names
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
@@ -227,7 +233,7 @@ class SweepView:
     def frame(self) -> "pd.DataFrame":
         """The rows of ``table``, preceded by the sweep and one column per axis."""
         rows = self._metric_rows.copy()
-        for name in rows.columns.intersection([*TEXT_COLUMNS, NAME]):
+        for name in rows.columns.intersection([*TEXT_COLUMNS, NAME, INFLUENCE_MODE]):
             texts = rows[name].cat  # ``astype`` would go through Python's strings
             rows[name] = texts.categories.array.take(texts.codes.to_numpy())
         points = self._axis_values_by_case.loc[rows["case"]].reset_index(drop=True)
@@ -269,8 +275,9 @@ class SweepView:
           certificate, "" if unknown or if ``world`` is not ``after``
         - ``nominal_epsilon``: the largest epsilon of the certificates, guaranteed or
           not; for a heuristic one, the value that would hold under its assumptions
-        - ``retained_epsilon``, the last column and only with private training: the
-          largest epsilon of the retained samples after the request.
+        - ``retained_epsilon``, only with private training: the largest epsilon of the
+          retained samples after the request.
+        - ``influence-mode``, only with metrics of influence: the modes of their traces
         - ``mean``: the mean. For ``epsilon-spent``, which is a bound, it is the maximum
           (``how`` is ``max``), and NaN unless every seed has a value
         - ``spread``: sample standard deviation; NaN for fewer than two seeds
@@ -318,6 +325,12 @@ class SweepView:
         frame["family"] = [topology_family(case) for case in done]
         frame["peers"] = [int(largest.get(case.name, -1)) + 1 for case in done]
         return frame.reset_index(drop=True)
+
+    @cached_property
+    def dimensions(self) -> list[Dimension]:
+        """The settings that vary, then ``peers`` and ``spectral-gap``."""
+        settings = setting_dimensions(self.cases, self.axes)
+        return [*settings, *network_dimensions(self.cases)]
 
     def write_tables(self, folder: str | Path | None = None) -> tuple[Path, ...]:
         """Write the summary, all rows and the cases as CSV, and as Parquet.

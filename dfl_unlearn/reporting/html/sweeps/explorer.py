@@ -29,6 +29,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SweepLines,
     axis_value_text,
 )
+from dfl_unlearn.reporting.results.influence_notes import mode_words
 
 MOST_VALUES = 30_000
 """Maximum number of values in the explorer, about 1 MB of the report."""
@@ -60,6 +61,9 @@ def build_explorer(sweep: SweepLines) -> Explorer | None:
             break
         kept.append(kind)
     names = _metric_display_names(kept)
+    for k, kind in enumerate(kept):
+        if traced := mode_words(line.influence_mode for line in kinds[kind]):
+            names[k] += f", {traced}"
     data = _explorer_data(sweep, {kind: kinds[kind] for kind in kept}, names)
     start = next((k for k, kind in enumerate(kept) if kind[0] == "test-accuracy"), 0)
     figure = Chart(

@@ -17,6 +17,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap i
     GapPanel,
     NetworkPoint,
 )
+from dfl_unlearn.reporting.results.influence_notes import mixed_modes_note, mode_words
 
 _FORMS = ("circle", "square", "diamond", "triangle-up", "cross", "star", "hexagon")
 
@@ -29,7 +30,7 @@ def describe_correlations(panels: Sequence[GapPanel]) -> str:
             continue
         said = f"{panel.name} and spectral gap have a rank correlation of "
         said += (
-            f"{_format_signed(panel.correlation)} over {len(panel.points)} topologies"
+            f"{_format_signed(panel.correlation)} over {panel.topologies} topologies"
         )
         if panel.left_out:
             said += f" (omitted: {panel.left_out} without a value in every seed)"
@@ -64,8 +65,10 @@ def spread_vs_spectral_gap_chart(panels: Sequence[GapPanel]) -> Chart | None:
         domain = [0.54 * k, 0.54 * k + 0.46] if len(panels) > 1 else [0, 1]
         layout[f"xaxis{n}"] = x | {"anchor": f"y{n}", "domain": domain}
         layout[f"yaxis{n}"] = y | {"anchor": f"x{n}"}
+    modes = {point.influence_mode for point in points}
     caption = (
-        "One marker per topology, sized by its number of peers. A larger spectral "
+        "One marker per topology and requester, sized by the number of peers. "
+        f"Influence is {mode_words(modes)}. A larger spectral "
         "gap means faster mixing. The front time is the round in which the farthest "
         "peer reaches half of the uniform share 1/N of the requester's influence."
     )
@@ -79,7 +82,7 @@ def spread_vs_spectral_gap_chart(panels: Sequence[GapPanel]) -> Chart | None:
         data=data,
         layout=layout,
         height=440,
-        caption=f"{caption} {words}",
+        caption=f"{caption} {words} {mixed_modes_note(modes)}".strip(),
     )
 
 
@@ -111,6 +114,7 @@ def _family_trace(
         "text": [
             hover_label(
                 f"{p.family}, {p.peers} peers",
+                f"influence of {p.setting}",
                 f"spectral gap {p.gap.mean:.4g}",
                 f"{name} {p.value.mean:.4g}"
                 + ("" if p.value.spread is None else f" ± {p.value.spread:.2g}"),

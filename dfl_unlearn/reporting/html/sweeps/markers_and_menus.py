@@ -8,7 +8,6 @@ from dfl_unlearn._core import html as h
 from dfl_unlearn._core.html import Html
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.reporting.html.document import Chart, escape_for_plotly
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     CombinedGuarantee,
     SeedStatistics,
@@ -82,7 +81,7 @@ def format_over_seeds(value: SeedStatistics, unit: str = "fraction") -> str:
 
 def format_guarantee(claim: CombinedGuarantee) -> str:
     """Format a guarantee's status and epsilon, which is never rounded down."""
-    words = CLAIM_WORDS[claim.status]
+    words = claim.words
     if claim.status == "exact":
         return words
     if claim.epsilon is not None:

@@ -109,7 +109,7 @@ def _panel_variant(
 def _trace(curve: SweepCurve, style: MethodStyle) -> Trace:
     status = curve.claims[0]
     look, colour = status_marker(status, style, 10), method_colour(style)
-    dash = "solid" if status in CLAIMED else "dot"
+    dash = "solid" if status in ("", *CLAIMED) else "dot"
     return {
         "type": "scatter",
         "mode": "lines+markers" if curve.can_connect_points else "markers",

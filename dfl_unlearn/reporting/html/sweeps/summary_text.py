@@ -253,4 +253,6 @@ def _describe_what_varied(sweep: SweepLines) -> str:
     )
     seeds = format_seeds(value.count for value, _ in scores)
     score = line.metric.replace("-", " ").replace("mse", "MSE")
+    if not line.group[2]:
+        return f"{text[:1].upper()}{text[1:]}, with {seeds}: {score} {span}."
     return f"{text}, with {seeds}: {score} after unlearning {span}."

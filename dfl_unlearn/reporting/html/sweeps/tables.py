@@ -16,7 +16,6 @@ from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.reporting.html.sweeps.explorer import metric_sort_key
 from dfl_unlearn.reporting.html.sweeps.markers_and_menus import format_table_number
 from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     SeedStatistics,
     SummaryLine,
@@ -200,9 +199,9 @@ def _summary_row(sweep: SweepLines, line: SummaryLine, requests: bool) -> list[o
     return [
         *map(axis_value_text, place),
         protocol,
-        CLAIM_WORDS[line.claim.status],
+        line.claim.words,
         *([request] if requests else []),
-        line.metric,
+        line.metric + f" ({line.influence_mode})" * bool(line.influence_mode),
         line.set,
         *(_format_mean(line, line.worlds.get(world)) for world in WORLDS),
         "-" if after is None else format_table_number(after.spread, line.unit),

@@ -32,7 +32,10 @@ from dfl_unlearn.reporting.plots.sweeps.metric_curves import axis_lines, heat
 from dfl_unlearn.reporting.plots.sweeps.privacy_utility_curves import privacy_utility
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import chooses_protocol
 from dfl_unlearn.reporting.results.figure_data.sweep_data import UTILITY
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import full_axis_name
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    axis_or_dimension,
+    with_full_names,
+)
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 __all__ = [
@@ -146,8 +149,7 @@ def _axes_to_draw_and_fix(
     count: int,
 ) -> tuple[list[str], dict[str, Any]]:
     """Return the full names of the axes to draw (default: the first) and to fix."""
-    validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
-    fixed = {full_axis_name(axis, view.axes): v for axis, v in (where or {}).items()}
+    fixed = with_full_names(view, where)
     if axes is None:
         free = (
             a for a in _varying_axes(view) if isinstance(fixed.get(a, []), list | tuple)
@@ -159,7 +161,7 @@ def _axes_to_draw_and_fix(
             f"{validate.safe_repr(axes)}; it varies "
             f"{', '.join(_varying_axes(view)) or 'nothing'}"
         )
-    return [full_axis_name(axis, view.axes) for axis in axes], fixed
+    return [axis_or_dimension(view, axis) for axis in axes], fixed
 
 
 def _varying_axes(view: SweepView) -> list[str]:

@@ -11,12 +11,14 @@ from matplotlib.lines import Line2D
 from matplotlib.transforms import ScaledTranslation
 
 from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.plots._style import GREY, percent_axis
 from dfl_unlearn.reporting.plots.method_marks import NO_GUARANTEE, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
     Rows,
     add_height,
+    legend_below,
     requested_size_and_font,
 )
 from dfl_unlearn.reporting.plots.paper.text_wrapping import (
@@ -28,6 +30,9 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import format_seeds
 from dfl_unlearn.reporting.results.figure_data.method_styles import MethodStyle
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepCurve
+from dfl_unlearn.reporting.results.influence_notes import (
+    short_mode_words,
+)
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 
 _NO_METHOD = MethodStyle(GREY, "circle")
@@ -65,14 +70,34 @@ def draw_curve_with_std(
     return Line2D([], [], label=escape_without_truncating(curve.name), **look | key)
 
 
+def draw_levels(axes: Axes, curve: SweepCurve, style: MethodStyle) -> Line2D:
+    """Draw results without a coordinate as horizontal lines."""
+    mark = method_marker(style, curve.claims[0])
+    mark |= {"lw": 1.1, "ls": (0, (1, 2))}
+    end = min(0.96 + 0.015 * curve.aside, 0.995)
+    for value in curve.values:
+        line = axes.axhline(value.mean, xmax=end, markevery=[1], **mark)
+        low, high = (value.mean + side * (value.spread or 0) for side in (-1, 1))
+        if curve.band:
+            axes.axhspan(low, high, color=mark["color"], alpha=0.1, linewidth=0)
+        else:
+            across = axes.get_yaxis_transform()
+            axes.vlines(end, low, high, color=mark["color"], lw=0.9, transform=across)
+    return line
+
+
 def add_notes(figure: Figure, notes: Sequence[str]) -> None:
     """Write notes above the figure's legend, unless the user wants no title."""
-    if not notes or not figure.legends or requested_size_and_font(figure).title == "":
+    if not notes or requested_size_and_font(figure).title == "":
         return
     size, width = small_font_size(), figure.get_figwidth() - 6 * MARGIN
     text = "\n".join(
         wrap_to_width(escape_without_truncating(note), width, size) for note in notes
     )
+    if not figure.legends:
+        legend_below(figure, [Line2D([], [], linestyle="", label=" ")])
+    if not figure.legends:  # the user's own axes
+        return
     figure.legends[0].set_title(text, prop=FontProperties(size=size))
     figure.legends[0].set_alignment("left")
     add_height(figure, text_height([text], size))
@@ -95,7 +120,13 @@ def curve_rows(curves: Iterable[SweepCurve], **same: object) -> Rows:
                 "claim": claim,
                 "epsilon": line.claim.epsilon if claim else None,
                 "nominal_epsilon": line.claim.nominal if claim else None,
+                **mode_column(line.influence_mode),
             }
+
+
+def mode_column(mode: str) -> dict[str, str]:
+    """Return what a figure's row of a metric of influence adds to the others."""
+    return {INFLUENCE_MODE: mode} if mode else {}
 
 
 def format_seed_count(curves: Iterable[SweepCurve]) -> str:
@@ -103,12 +134,13 @@ def format_seed_count(curves: Iterable[SweepCurve]) -> str:
     return format_seeds(value.count for curve in curves for value in curve.values)
 
 
-def format_value_axis(axes: Axes, metric: str, unit: str) -> None:
-    """Label a panel's vertical axis and show fractions as percentages."""
-    words = metric.replace("-", " ")
+def format_value_axis(axes: Axes, metric: str, unit: str, mode: str = "") -> None:
+    """Label the vertical axis, with a mode of influence; show fractions in percent."""
+    words = metric.removeprefix("cost-").replace("-", " ")
     if unit == "fraction":
         percent_axis(axes)
     elif unit and unit not in words:
         words = f"{words}, {unit}"
-    axes.set_ylabel(escape_without_truncating(words))
+    lines = filter(None, (words, short_mode_words(mode)))
+    axes.set_ylabel("\n".join(map(escape_without_truncating, lines)))
     axes.grid(axis="y")

@@ -29,7 +29,9 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     small_font_size,
 )
 from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
+    add_notes,
     format_value_axis,
+    mode_column,
 )
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import suits_log_axis
 from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
@@ -38,9 +40,11 @@ from dfl_unlearn.reporting.results.figure_data.sweep_influence_vs_spectral_gap i
     GapPanel,
     spectral_gap_panels,
 )
+from dfl_unlearn.reporting.results.influence_notes import joined_modes, mixed_modes_note
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _PALETTE = (*CURVES, "#8c6d31", "#7f3c8d", INK)
+_FILLS = ("full", "none", "left", "right", "top", "bottom")
 _AXES = {
     "rounds": "rounds until influence arrives",
     "peers": "peers holding the influence",
@@ -50,22 +54,22 @@ _AXES = {
 def front_against_gap(view: SweepView, figure: Figure, *, where: Where = None) -> None:
     """Draw front time and effective spread against the topology's spectral gap.
 
-    Each marker is a topology: colour and shape show its family, size its number of
-    peers. Spearman's rank correlation is shown for four or more topologies. Sweep
-    points that share a topology count once. A topology without a value in every seed,
-    e.g. because influence did not arrive in time, is omitted.
+    A marker's colour and shape show the family, its size the number of peers, and its
+    fill the requester. Spearman's rank correlation is shown for four or more
+    topologies. A point without a value in every seed, e.g. because influence did not
+    arrive in time, is omitted and counted.
 
     Raises:
         MissingInputError: Unless there are two or more topologies with
-            ``spectral-gap``, and ``front-time`` or ``effective-spread``.
+            ``front-time`` or ``effective-spread``.
     """
     panels = spectral_gap_panels(SweepLines(view, where))
-    networks = len(panels[0].points) + panels[0].left_out if panels else 0
+    networks = panels[0].topologies + panels[0].left_out if panels else 0
     if networks < 2:
         raise MissingInputError(
-            "front-against-gap: needs spectral-gap and either front-time or "
+            "front-against-gap: needs a fixed graph and a finite front-time or "
             f"effective-spread for at least two topologies, got {networks}; list "
-            "these metrics under evaluation.metrics"
+            "one of these under evaluation.metrics, and train until influence arrives"
         )
     width, narrow = width_and_panel_stacking(
         figure, TWO_COLUMNS if len(panels) > 1 else COLUMN
@@ -75,26 +79,36 @@ def front_against_gap(view: SweepView, figure: Figure, *, where: Where = None) -
     points = [point for panel in panels for point in panel.points]
     families = list(dict.fromkeys(point.family for point in points))
     sizes = sorted({point.peers for point in points})
+    settings = list(dict.fromkeys(point.setting for point in points))
+    fills = (
+        dict(zip(settings, _FILLS, strict=False))
+        if len(settings) <= len(_FILLS)
+        else {}
+    )
 
-    def mark(family: str | None, peers: float) -> dict[str, Any]:
+    def mark(family: str | None, peers: float, setting: str = "") -> dict[str, Any]:
         k = 0 if family is None else families.index(family)
         ink = GREY if family is None else _PALETTE[k % len(_PALETTE)]
         shape = SHAPES[k % len(SHAPES)]
         size = 4 + 5 * (peers / max(1, *sizes)) ** 0.5
-        return {"linestyle": "", "color": ink, "marker": shape, "markersize": size}
+        look = {"linestyle": "", "color": ink, "marker": shape, "markersize": size}
+        fill = fills.get(setting, "full")
+        # The white edge lets a hollow marker show around a filled one.
+        edge = {"mec": "white", "mew": 1.2} if fill == "full" else {"mew": 0.8}
+        return look | edge | {"fillstyle": fill}
 
     grid = panel_grid(figure, len(panels), len(panels) // down)
     for axes, panel in zip(grid, panels, strict=True):
         for point in panel.points:
             x, y = point.gap, point.value
-            look = mark(point.family, point.peers) | {"mec": "white", "mew": 0.6}
+            look = mark(point.family, point.peers, point.setting)
             axes.errorbar(x.mean, y.mean, y.spread, x.spread, elinewidth=0.7, **look)
         if suits_log_axis([point.gap.mean for point in points]):
             log_axis(axes, "x", "{:g}".format)
         if suits_log_axis([point.value.mean for point in panel.points]):
             log_axis(axes, "y", "{:g}".format)
         axes.set_xlabel("spectral gap (larger mixes faster)")
-        format_value_axis(axes, _AXES[panel.unit], "")
+        format_value_axis(axes, _AXES[panel.unit], "", joined_modes(panel.modes))
         axes.set_title(
             _format_correlations(panel), fontsize=small_font_size(), fontweight="normal"
         )
@@ -104,7 +118,15 @@ def front_against_gap(view: SweepView, figure: Figure, *, where: Where = None) -
         for f in families
     ]
     handles += [Line2D([], [], label=f"N = {n}", **mark(None, n)) for n in sizes]
+    handles += [
+        Line2D([], [], label=escape_without_truncating(s), **mark(None, sizes[0], s))
+        for s in fills
+    ]
     legend_below(figure, handles)
+    notes = [mixed_modes_note(point.influence_mode for point in points)]
+    if not fills:
+        notes.append(f"frame() names the {len(settings)} requesters and settings.")
+    add_notes(figure, list(filter(None, notes)))
     keep_rows(figure, lambda: (row for panel in panels for row in _frame_rows(panel)))
 
 
@@ -119,12 +141,14 @@ def _frame_rows(panel: GapPanel) -> Rows:
             "mean": point.value.mean,
             "spread": point.value.spread,
             "seeds": point.value.count,
+            "requester": point.setting,
+            **mode_column(point.influence_mode),
         }
 
 
 def _format_correlations(panel: GapPanel) -> str:
     rank = "?" if panel.correlation is None else f"{panel.correlation:.2f}"
-    words = [f"rank correlation {rank} ({len(panel.points)} topologies)"]
+    words = [f"rank correlation {rank} ({panel.topologies} topologies)"]
     if panel.left_out:
         words.append(f"omitted: {panel.left_out} without a value in every seed")
     if panel.by_size:

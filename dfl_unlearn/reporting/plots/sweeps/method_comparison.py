@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from matplotlib.axes import Axes
@@ -11,6 +12,7 @@ from matplotlib.lines import Line2D
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.evaluation.training_scores import TRAINING
 from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS, log_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.facets import setting_panels
@@ -45,7 +47,9 @@ from dfl_unlearn.reporting.results.figure_data.sweep_comparison import (
     table_styles,
 )
 from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
+from dfl_unlearn.reporting.results.influence_notes import joined_modes, short_mode_words
 from dfl_unlearn.reporting.results.sweep_view import SweepView
+from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 
 # By how much each says about a method; a figure shows as many as fit.
 _USUAL = ("test-", "attack-success", "forget-", "cost-gradient", "mia-")
@@ -81,6 +85,12 @@ def sweep_comparison(
     """
     table = BenchmarkTable.of(view)
     blocks = selected_blocks(table, where)
+    if blocks and all(row.method == TRAINING for b in blocks for row in b.rows):
+        # Without protocols, the settings are what is compared.
+        trainings = tuple(replace(b.rows[0], method=b.title) for b in blocks)
+        blocks = [replace(blocks[0], title="", rows=trainings)]
+        table = replace(table, blocks=tuple(blocks))
+        metrics = metrics or [column.metric for column in table.columns]
     if not blocks or not table.columns:
         raise MissingInputError(
             "comparison: needs a complete case with a protocol, got none; run the "
@@ -96,7 +106,10 @@ def sweep_comparison(
     columns = math.ceil(wanted / math.ceil(wanted / fit))
     each = columns * math.ceil(len(shown) / columns) if len(shown) > 1 else 1
     room = (width - left) / columns - 0.04
-    titles = [wrap_to_width(_axis_label(c), room, small_font_size()) for c in shown]
+    mode = joined_modes(t.influence_mode for block in blocks for t in block.trials)
+    titles = [
+        wrap_to_width(_axis_label(c, mode), room, small_font_size()) for c in shown
+    ]
     below = text_height(titles, small_font_size())
     stacked = each > columns
     high = len(names) * (row - 0.03) + scale_length_to_font(0.36) + stacked * below
@@ -128,7 +141,7 @@ def sweep_comparison(
     if max(runs, default=0) > 1:
         counted = format_seeds(runs).replace("seed", "run")
         add_title(figure, f"Mean ± standard deviation over {counted}")
-    claims = guarantee_keys(row.claim or "none" for row in rows if row.runs)
+    claims = guarantee_keys(row.claim for row in rows if row.runs)
     legend_below(figure, [*keys.values(), *claims])
     keep_rows(figure, lambda: _frame_rows(blocks, shown))
 
@@ -166,9 +179,10 @@ def _select_columns(
     return [column for column in table.columns if column in chosen]
 
 
-def _axis_label(column: Column) -> str:
+def _axis_label(column: Column, mode: str) -> str:
+    traced = f", {short_mode_words(mode)}" * (column.metric in INFLUENCE_METRICS)
     percent = " (%)" if column.unit == "fraction" else ""
-    return escape_without_truncating(column.title) + percent
+    return escape_without_truncating(column.title + percent + traced)
 
 
 def _draw_panel(
@@ -196,7 +210,7 @@ def _draw_panel(
         if not math.isfinite(mean) or (log and mean <= 0):
             _write_note(axes, y, row.text(column))
             continue
-        mark = method_marker(styles[row.method], row.claim or "none")
+        mark = method_marker(styles[row.method], row.claim)
         if (std := row.cells[column.metric].std) and math.isfinite(std):
             low, high = mean - std, mean + std
             if column.unit == "fraction":

@@ -9,7 +9,13 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
 
-from dfl_unlearn.reporting.plots._style import COLUMN, INFLUENCE, INK, TWO_COLUMNS
+from dfl_unlearn.reporting.plots._style import (
+    COLUMN,
+    INFLUENCE,
+    INK,
+    TWO_COLUMNS,
+    log_axis,
+)
 from dfl_unlearn.reporting.plots.paper.facets import setting_panels
 from dfl_unlearn.reporting.plots.paper.figure import (
     MARGIN,
@@ -35,10 +41,15 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     add_notes,
     curve_rows,
     draw_curve_with_std,
+    draw_levels,
     format_seed_count,
     format_value_axis,
+    mode_column,
 )
-from dfl_unlearn.reporting.results.figure_data.curve_helpers import label_with_guarantee
+from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
+    label_with_guarantee,
+    suits_log_axis,
+)
 from dfl_unlearn.reporting.results.figure_data.flat_in_epsilon import (
     flat_line_notes,
     varies_epsilon,
@@ -52,11 +63,14 @@ from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
     AxisScale,
     heat_map_grids_by_protocol,
     protocol_curves_along_axis,
+    shown_lines,
 )
+from dfl_unlearn.reporting.results.influence_notes import joined_modes
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 _MOST_TICKS = 8
+_GAP = "spectral gap"
 
 
 def axis_lines(
@@ -80,6 +94,8 @@ def axis_lines(
     shown = protocol_curves_along_axis(sweep, metric, axis)
     curves = [curve for panel in shown for curve in panel.curves]
     scale, world = shown[0].scale, curves[0].world
+    _, lines = shown_lines(sweep, metric, [axis])
+    mode = joined_modes(line.influence_mode for line in lines)
     width, narrow = width_and_panel_stacking(
         figure, TWO_COLUMNS if shown[1:] else COLUMN
     )
@@ -99,21 +115,26 @@ def axis_lines(
     for k, (axes, panel) in enumerate(zip(panels, shown, strict=True)):
         keys |= {str(key.get_label()): key for key in _draw_lines(axes, panel, sweep)}
         below = _set_up_horizontal_axis(axes, scale, room)
-        format_value_axis(axes, metric, curves[0].lines[0].unit)
+        format_value_axis(axes, metric, lines[0].unit, mode)
         if k % columns:
             axes.set_ylabel("")
         if k < len(panels) - columns:
             axes.set_xlabel("")
     add_height(figure, below + scale_length_to_font(0.2))
-    words = f"{format_seed_count(curves)}{'' if world == 'after' else f', {world}'}"
+    words = (
+        f"{format_seed_count(curves)}{'' if world == 'after' or mode else f', {world}'}"
+    )
     if shown[0].setting:
-        add_title(figure, f"{metric.replace('-', ' ').capitalize()} ({words})")
+        name = metric.removeprefix("cost-").replace("-", " ")
+        add_title(figure, f"{name.capitalize()} ({words})")
     else:
         panels[0].set_title(words, fontsize=small_font_size(), fontweight="normal")
         add_height(figure, scale_length_to_font(0.2))
     legend_below(figure, [key for name, key in keys.items() if name])
+    notes = sweep.influence_notes(lines)
     if varies_epsilon(axis):
-        add_notes(figure, flat_line_notes(curve.lines for curve in curves))
+        notes += flat_line_notes(curve.lines for curve in curves if curve.x)
+    add_notes(figure, notes)
     keep_rows(figure, lambda: (r for p in shown for r in _line_rows(p, metric, axis)))
 
 
@@ -123,7 +144,11 @@ def _draw_lines(axes: Axes, panel: AxisCurves, sweep: SweepLines) -> list[Line2D
     for k, line in enumerate(panel.curves):
         # Categories are not joined by lines, so their markers are offset.
         shift = 0.7 * ((k + 0.5) / len(panel.curves) - 0.5) if names else None
-        keys.append(draw_curve_with_std(axes, line, sweep.styles[line.protocol], shift))
+        style = sweep.styles[line.protocol]
+        if line.x:
+            keys.append(draw_curve_with_std(axes, line, style, shift))
+        else:
+            keys.append(draw_levels(axes, line, style))
         claim = min(line.claims, key=("", *CLAIMS).index)
         label = label_with_guarantee(line.name, claim)
         keys[-1].set_label(escape_without_truncating(label))
@@ -165,7 +190,10 @@ def heat(
         MissingInputError: If the sweep has no value of the metric.
     """
     across, up = axes
-    shown = heat_map_grids_by_protocol(SweepLines(view, where), metric, axes)
+    sweep = SweepLines(view, where)
+    shown = heat_map_grids_by_protocol(sweep, metric, axes)
+    _, lines = shown_lines(sweep, metric, axes)
+    mode = joined_modes(line.influence_mode for line in lines)
     cells = list(shown.grids.values())
     width, narrow = width_and_panel_stacking(
         figure, COLUMN if len(cells) == 1 else TWO_COLUMNS
@@ -204,9 +232,10 @@ def heat(
     for panel in panels[::columns]:
         panel.set_ylabel(escape_without_truncating(shown.up.name))
     bar = figure.colorbar(image, ax=panels, shrink=0.9, aspect=20 * down)
-    format_value_axis(bar.ax, metric, shown.unit)
+    format_value_axis(bar.ax, metric, shown.unit, mode)
     bar.outline.set_visible(False)
     resize(figure, width, down * tall + below + scale_length_to_font(0.5))
+    add_notes(figure, sweep.influence_notes(lines))
     keep_rows(
         figure,
         lambda: (
@@ -216,6 +245,7 @@ def heat(
                 up: shown.up.values[j],
                 "metric": metric,
                 "mean": mean,
+                **mode_column(mode),
             }
             for name, grid in shown.grids.items()
             for (j, i), mean in np.ndenumerate(grid)
@@ -248,6 +278,8 @@ def _annotate_cells(
 
 
 def _tick_labels(scale: AxisScale) -> list[str]:
+    if scale.name == _GAP:
+        return [f"{value:.3g}" for value in scale.values]
     return [axis_value_text(value) or "-" for value in scale.values]
 
 
@@ -258,6 +290,10 @@ def _set_up_horizontal_axis(axes: Axes, scale: AxisScale, width: float) -> float
     if scale.kind == "names":
         axes.set_xlim(-0.5, len(places) - 0.5)
         return _label_categories(axes, scale, width)
+    if scale.name == _GAP:  # its values are not round
+        if suits_log_axis(places):
+            log_axis(axes, "x", "{:g}".format)
+        return 0.0
     if scale.kind == "log":
         axes.set_xscale("log")
     step = -(-len(places) // _MOST_TICKS)

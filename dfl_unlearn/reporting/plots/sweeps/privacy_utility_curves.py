@@ -31,6 +31,7 @@ from dfl_unlearn.reporting.plots.sweeps.drawing_helpers import (
     add_notes,
     curve_rows,
     draw_curve_with_std,
+    draw_levels,
     format_seed_count,
     format_value_axis,
 )
@@ -148,7 +149,7 @@ def _draw_panel(
     keys = {}
     opacity = 0.45 if colour else None  # of references, which an overlay has many of
     for curve in panel.curves:
-        draw = draw_curve_with_std if curve.x else _draw_no_epsilon_lines
+        draw = draw_curve_with_std if curve.x else draw_levels
         style = styles[curve.protocol]
         key = draw(axes, curve, replace(style, colour=colour or style.colour))
         if colour:
@@ -189,24 +190,10 @@ def _legend_name(curve: SweepCurve) -> str:
     if status in ("exact", "certified"):  # no caption explains the markers here
         return f"{name} ({status})"
     return label_with_status(
-        name if curve.x else f"{name}, no ε", status, nominal=curve.is_over_certificates
+        name if curve.x or not status else f"{name}, no ε",
+        status,
+        nominal=curve.is_over_certificates,
     )
-
-
-def _draw_no_epsilon_lines(axes: Axes, curve: SweepCurve, style: MethodStyle) -> Line2D:
-    """Draw results without an epsilon as horizontal lines."""
-    mark = method_marker(style, curve.claims[0])
-    mark |= {"lw": 1.1, "ls": (0, (1, 2))}
-    end = min(0.96 + 0.015 * curve.aside, 0.995)
-    for value in curve.values:
-        line = axes.axhline(value.mean, xmax=end, markevery=[1], **mark)
-        low, high = (value.mean + side * (value.spread or 0) for side in (-1, 1))
-        if curve.band:
-            axes.axhspan(low, high, color=mark["color"], alpha=0.1, linewidth=0)
-        else:
-            across = axes.get_yaxis_transform()
-            axes.vlines(end, low, high, color=mark["color"], lw=0.9, transform=across)
-    return line
 
 
 def _label_axes(axes: Axes, panel: PrivacyPanel) -> None:

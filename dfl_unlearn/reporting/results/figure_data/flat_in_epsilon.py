@@ -22,7 +22,9 @@ _RELEARNING = ("rr-du", "noisy-fine-tune")
 
 def varies_epsilon(axis: str) -> bool:
     """Return whether an axis sets an epsilon."""
-    return any(field.strip().endswith(".epsilon") for field in axis.split(","))
+    return any(
+        field.strip().endswith((".epsilon", "-epsilon")) for field in axis.split(",")
+    )
 
 
 def sweep_notes(sweep: SweepLines) -> list[str]:

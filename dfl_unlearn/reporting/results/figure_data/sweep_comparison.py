@@ -7,7 +7,11 @@ from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
     method_styles,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    Where,
+    matching,
+    with_full_names,
+)
 
 
 def table_styles(table: BenchmarkTable) -> dict[str, MethodStyle]:
@@ -18,8 +22,11 @@ def table_styles(table: BenchmarkTable) -> dict[str, MethodStyle]:
 
 def selected_blocks(table: BenchmarkTable, where: Where) -> list[Block]:
     """Return the settings and methods that pass a filter, with their reference rows."""
+    where = with_full_names(table.view, where)
+    named = [d for d in (table.view.dimensions if where else ()) if d.name in where]
     settings = [
-        {**block.setting, "protocol": row.method}
+        {d.name: block.value(d, row) for d in named}
+        | {**block.setting, "protocol": row.method}
         for block in table.blocks
         for row in block.rows
         if row.world == "after"

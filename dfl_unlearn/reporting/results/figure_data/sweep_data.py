@@ -9,10 +9,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import compress, pairwise
+from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, WORLDS, World
+from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
+from dfl_unlearn.evaluation.training_scores import EPSILON, TRAINING, describe_privacy
+from dfl_unlearn.reporting.results.comparison_rows import COLUMNS, cost_scores
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import CLAIM_WORDS
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
@@ -24,14 +28,26 @@ from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import (
     axis_value_text as axis_value_text,
 )
-from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where, matching
+from dfl_unlearn.reporting.results.figure_data.sweep_filters import (
+    Where,
+    matching,
+    with_full_names,
+)
+from dfl_unlearn.reporting.results.influence_notes import (
+    mixed_modes_note,
+    no_arrival_note,
+)
 from dfl_unlearn.reporting.results.seed_summaries import aggregate_seeds
+from dfl_unlearn.reporting.results.sweep_dimensions import (
+    Dimension,
+)
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
     CLAIMS,
     NO_CLAIM,
     largest_retained_epsilon,
 )
 from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
+from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -71,13 +87,26 @@ class SeedStatistics:
     peer_spread: float | None
     peer_worst: float | None
 
+    @classmethod
+    def of(cls, values: Sequence[float]) -> "SeedStatistics":
+        """Return the statistics of one finite value per seed."""
+        return cls(
+            mean=fmean(values),
+            spread=stdev(values) if len(values) > 1 else None,
+            worst=None,
+            count=len(values),
+            asked=len(values),
+            peer_spread=None,
+            peer_worst=None,
+        )
+
 
 @dataclass(frozen=True, kw_only=True)
 class CombinedGuarantee:
     """The combined guarantee of the certificates of a point's seeds.
 
     Attributes:
-        status: The weakest status over the seeds.
+        status: The weakest status over the seeds; "" for training without a request.
         epsilon: The largest epsilon if every seed guarantees one, else None.
         nominal: The largest nominal epsilon; None if there is a guarantee or no
             certificate.
@@ -85,7 +114,8 @@ class CombinedGuarantee:
         reasons: The distinct reasons why the status is not stronger.
         noise_std: The largest standard deviation of the noise.
         retained_epsilon: The retained samples' largest, after private training.
-        training_epsilon: The target of private training, if the sweep varies it.
+        training_epsilon: The target of private training, if the sweep varies it;
+            without a request, what training spent.
     """
 
     status: str
@@ -101,6 +131,13 @@ class CombinedGuarantee:
     def holds(self) -> bool:
         """Whether the status is a guarantee."""
         return self.status in CLAIMED
+
+    @property
+    def words(self) -> str:
+        """The status as tables show it."""
+        if not self.status:
+            return describe_privacy(self.training_epsilon)
+        return CLAIM_WORDS[self.status]
 
     @property
     def plottable_epsilon(self) -> float | None:
@@ -127,6 +164,7 @@ class SummaryLine:
         unit: Unit of the values.
         worlds: The values under ``before``, ``after`` and ``reference``, if present.
         note: Why values are withheld, or "".
+        influence_mode: The modes behind a metric of influence, or "".
     """
 
     group: Group
@@ -137,6 +175,7 @@ class SummaryLine:
     unit: str
     worlds: Mapping[World, SeedStatistics]
     note: str
+    influence_mode: str = ""
 
     @property
     def after(self) -> SeedStatistics | None:
@@ -183,6 +222,8 @@ class SweepCurve:
     @property
     def privacy_remark(self) -> str:
         """A suffix for legends if the protocol ended the privacy of training."""
+        if not self.x and not self.lines[0].claim.status:
+            return ", not private"
         ended = any(line.claim.retained_epsilon == math.inf for line in self.lines)
         return ", retained ε = inf" * ended
 
@@ -255,8 +296,33 @@ class SweepLines:
         return method_styles(line.group[1] for line in self._all_lines)
 
     def axis_name(self, axis: str) -> str:
-        """Return the display name of an axis."""
-        return dict(zip(self.axes, self.axis_names, strict=True)).get(axis, axis)
+        """Return the display name of an axis or a dimension."""
+        if axis in self.axes:
+            return self.axis_names[self.axes.index(axis)]
+        return self.dimensions[axis].title if axis in self.dimensions else axis
+
+    @cached_property
+    def dimensions(self) -> Mapping[str, Dimension]:
+        """The dimensions that are no axis by themselves, by name."""
+        return {d.name: d for d in self.view.dimensions if d.path not in self.axes}
+
+    def expanded(self, line: SummaryLine) -> SummaryLine:
+        """Return a line whose ``setting`` also has the dimensions, "" where absent."""
+        more = self._dimension_values[line.group[0]]
+        return replace(line, setting={**line.setting, **more})
+
+    @cached_property
+    def _dimension_values(self) -> dict[Place, dict[str, Any]]:
+        cases: dict[Place, list[str]] = {}
+        for case, place in self.points_by_case.items():
+            cases.setdefault(place, []).append(case)
+        return {
+            place: {
+                name: _builtin_axis_value(dimension.value_in(own))
+                for name, dimension in self.dimensions.items()
+            }
+            for place, own in cases.items()
+        }
 
     @cached_property
     def points_by_case(self) -> Mapping[str, Place]:
@@ -282,8 +348,49 @@ class SweepLines:
     @cached_property
     def lines(self) -> tuple[SummaryLine, ...]:
         """The lines that ``where`` selects, in the order of the summary."""
-        kept = matching([line.setting for line in self._all_lines], self.where)
+        where = with_full_names(self.view, self.where)
+        lines = self._all_lines
+        if where.keys() - {*self.axes, "protocol", "request"}:
+            lines = tuple(map(self.expanded, lines))
+        kept = matching([line.setting for line in lines], where)
         return tuple(compress(self._all_lines, kept))
+
+    def recorded_costs(self, metric: str) -> list[SummaryLine]:
+        """Return the lines of a cost that every attempt records, also unasked."""
+        lines = []
+        for group, line in {line.group: line for line in self.lines}.items():
+            costs = filter(None, (a.cost for a in self.attempts.get(group, ())))
+            values = (cost_scores(cost).get(metric, math.nan) for cost in costs)
+            if known := list(filter(math.isfinite, values)):
+                blank = replace(line, metric=metric, set="", note="", influence_mode="")
+                unit, after = COLUMNS[metric].unit, SeedStatistics.of(known)
+                lines.append(replace(blank, unit=unit, worlds={"after": after}))
+        return lines
+
+    def influence_notes(self, lines: Sequence[SummaryLine]) -> list[str]:
+        """Return the caveats on lines of influence: mixed modes and missing seeds."""
+        fronts = [line for line in lines if line.metric == FRONT_TIME]
+        runs = sum(len(self.attempts.get(line.group, ())) for line in fronts)
+        arrived = sum(value.count for line in fronts for value in line.worlds.values())
+        mixed = mixed_modes_note(line.influence_mode for line in lines)
+        return list(
+            filter(None, (mixed, no_arrival_note(max(0, runs - arrived), runs)))
+        )
+
+    def once_per_training(self, lines: Iterable[SummaryLine]) -> list[SummaryLine]:
+        """Keep one protocol's line of each setting and request: that of most seeds."""
+        kept = [
+            k for k, axis in enumerate(self.axes) if not axis.startswith("unlearning")
+        ]
+        alike: dict[object, list[SummaryLine]] = {}
+        for line in lines:
+            place, _, request = line.group
+            key = line.metric, request, *(place[k] for k in kept)
+            alike.setdefault(key, []).append(line)
+        return [
+            max(own, key=lambda line: len(self.attempts.get(line.group, ())))
+            for own in alike.values()
+        ]
 
     @cached_property
     def _all_lines(self) -> tuple[SummaryLine, ...]:
@@ -291,10 +398,13 @@ class SweepLines:
         columns = {name: frame[name].tolist() for name in frame.columns}
         found: dict[tuple[Any, ...], dict[World, SeedStatistics]] = {}
         notes: dict[tuple[Any, ...], str] = {}
+        modes: dict[tuple[Any, ...], str] = {}
         for k, place in enumerate(self._points_of_rows(frame)):
             group = (place, columns["protocol"][k], columns["request"][k])
             names = (columns["metric"][k], columns["set"][k], columns["unit"][k])
             worlds = found.setdefault((group, *names), {})
+            if INFLUENCE_MODE in columns:
+                modes[group, *names] = columns[INFLUENCE_MODE][k]
             if columns["note"][k]:
                 notes[group, *names] = columns["note"][k]
             value = _seed_statistics(
@@ -312,6 +422,7 @@ class SweepLines:
                 unit=key[3],
                 worlds={world: worlds[world] for world in WORLDS if world in worlds},
                 note=notes.get(key, ""),
+                influence_mode=modes.get(key, ""),
             )
             for key, worlds in found.items()
         )
@@ -333,13 +444,19 @@ class SweepLines:
         return self.lines_for_metric("test-accuracy")
 
     @cached_property
-    def claims(self) -> Mapping[Group, CombinedGuarantee]:
-        """The guarantee for each point, protocol and request."""
+    def attempts(self) -> Mapping[Group, list[Attempt]]:
+        """The attempts of all seeds, for each point, protocol and request."""
         groups: dict[Group, list[Attempt]] = {}
         for name, attempts in self.view.attempts.items():
             for attempt in attempts:
                 group = (self.points_by_case[name], attempt.name, attempt.request)
                 groups.setdefault(group, []).append(attempt)
+        return groups
+
+    @cached_property
+    def claims(self) -> Mapping[Group, CombinedGuarantee]:
+        """The guarantee for each point, protocol and request."""
+        groups = self.attempts
         claims = {group: _combine_guarantees(own) for group, own in groups.items()}
         targets = {group: own[0].training_epsilon for group, own in groups.items()}
         if len(set(targets.values())) == 1 or None in targets.values():
@@ -348,7 +465,16 @@ class SweepLines:
 
     def claim(self, group: Group) -> CombinedGuarantee:
         """Return the guarantee for a point, protocol and request."""
+        if group[1:] == (TRAINING, ""):
+            spent = self._spent_in_training.get(group[0])
+            return replace(_NOTHING, status="", training_epsilon=_finite_or_none(spent))
         return self.claims.get(group, _NOTHING)
+
+    @cached_property
+    def _spent_in_training(self) -> dict[Place, float]:
+        frame = self.view.summary()
+        frame = frame[(frame["metric"] == EPSILON) & (frame["request"] == "")]
+        return dict(zip(self._points_of_rows(frame), frame["mean"], strict=True))
 
     def _setting(self, place: Place, protocol: str, request: str) -> dict[str, Any]:
         fixed = {"sweep": self.view.name, "protocol": protocol, "request": request}
@@ -429,7 +555,7 @@ def use_whiskers_if_bands_overlap(
 
 def label_with_status(protocol: str, status: str, nominal: bool = False) -> str:
     """Return a legend label, with the status unless it is certified or exact."""
-    if status in ("exact", "certified"):
+    if status in ("", "exact", "certified"):
         return protocol
     caveat = ", nominal ε" if nominal and status not in CLAIMED else ""
     return f"{protocol} ({CLAIM_WORDS[status]}{caveat})"

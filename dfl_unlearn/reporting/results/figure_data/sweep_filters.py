@@ -7,6 +7,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
+from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 Where = Mapping[str, Any] | None
 """Maps an axis, ``protocol`` or ``request`` to the value or values to show."""
@@ -26,6 +27,26 @@ def full_axis_name(name: str, axes: Sequence[str]) -> str:
         if axis.endswith(f".{name}") or axis in (f"{name}.use", f"{name}.dataset")
     ]
     return meant[0] if len(meant) == 1 and name not in axes else name
+
+
+def axis_or_dimension(view: SweepView, name: str) -> str:
+    """Return the axis that a name stands for, else the dimension, else the name."""
+    axis = full_axis_name(name, view.axes)
+    if axis in (*view.axes, "sweep", "protocol", "request"):
+        return axis
+    meant = [d for d in view.dimensions if name in (d.name, d.path)]
+    meant = meant or [
+        d for d in view.dimensions if d.path.removesuffix(".use").endswith(f".{name}")
+    ]
+    if len(meant) != 1:
+        return name
+    return meant[0].path if meant[0].path in view.axes else meant[0].name
+
+
+def with_full_names(view: SweepView, where: Where) -> dict[str, Any]:
+    """Return a filter whose keys are those of ``axis_or_dimension``."""
+    validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
+    return {axis_or_dimension(view, key): x for key, x in (where or {}).items()}
 
 
 def matching(settings: Sequence[Mapping[str, Any]], where: Where) -> list[bool]:

@@ -1,13 +1,21 @@
 """Figure data on influence propagation against the spectral gap of each topology."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
 
 from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     Place,
     SeedStatistics,
+    SummaryLine,
     SweepLines,
+    format_axis_values,
 )
+from dfl_unlearn.reporting.results.figure_data.sweep_metric_curves import (
+    distinguishing_axes,
+    other_axes,
+)
+from dfl_unlearn.reporting.results.sweep_dimensions import GAP
 
 FEWEST = 4
 """Minimum number of topologies for a meaningful rank correlation."""
@@ -16,21 +24,31 @@ _UNITS = {"front-time": "rounds", "effective-spread": "peers"}
 
 @dataclass(frozen=True)
 class NetworkPoint:
-    """A topology with its spectral gap and a metric measured in all of its seeds."""
+    """A topology with its spectral gap and a metric measured in all of its seeds.
+
+    ``setting`` names the requester, and what else differs on one topology.
+    """
 
     family: str
     peers: int
     gap: SeedStatistics
     value: SeedStatistics
+    setting: str = ""
+    influence_mode: str = ""
+
+    @property
+    def network(self) -> tuple[str, int, float]:
+        """What tells its topology from the others."""
+        return self.family, self.peers, self.gap.mean
 
 
 @dataclass(frozen=True, kw_only=True)
 class GapPanel:
-    """One metric against the spectral gap, with one point per topology.
+    """One metric against the spectral gap, with a point per topology and requester.
 
-    ``left_out`` counts topologies without a value in every seed. ``correlation`` is
+    ``left_out`` counts points without a value in every seed. ``correlation`` is
     Spearman's, or None if it is not meaningful; ``by_size`` has it for each number of
-    peers, if there are at least two sizes.
+    peers, if there are at least two sizes. A topology counts once, with its mean.
     """
 
     name: str
@@ -40,42 +58,75 @@ class GapPanel:
     correlation: float | None
     by_size: Mapping[int, float]
 
+    @property
+    def topologies(self) -> int:
+        """The number of topologies that have a point."""
+        return len({point.network for point in self.points})
+
+    @property
+    def modes(self) -> set[str]:
+        """The modes of influence behind the points."""
+        return {point.influence_mode for point in self.points}
+
 
 def spectral_gap_panels(sweep: SweepLines) -> tuple[GapPanel, ...]:
     """Return panels for front time and effective spread, where measured.
 
-    Sweep points that share a topology count once.
+    Sweep points with the same topology, requester and result count once.
     """
-    measured = {metric: _first_protocol_values(sweep, metric) for metric in _UNITS}
-    networks: dict[object, dict[str, NetworkPoint]] = {}
-    for place, gap in _first_protocol_values(sweep, "spectral-gap").items():
-        points = {
-            metric: NetworkPoint(*sweep.networks[place], gap, values[place])
-            for metric, values in measured.items()
-            if place in values and values[place].count >= gap.count
-        }
-        means = ((metric, point.value.mean) for metric, point in points.items())
-        networks.setdefault((sweep.networks[place], gap.mean, *means), points)
-    return tuple(
-        _build_panel(metric, shown, len(networks))
-        for metric in _UNITS
-        if (shown := [one[metric] for one in networks.values() if metric in one])
-    )
+    panels = []
+    for metric in _UNITS:
+        measured = (line for line in sweep.lines if line.metric == metric)
+        lines = sweep.once_per_training(measured)
+        gaps = _gaps(sweep) if lines else {}
+        distinct: dict[object, SummaryLine] = {}
+        for line in (line for line in lines if line.group[0] in gaps):
+            place, results = line.group[0], [x.mean for x in line.worlds.values()]
+            network = sweep.networks[place], gaps[place].mean
+            distinct.setdefault((network, _requester(sweep, line), *results), line)
+        if points := list(_points(sweep, list(distinct.values()), gaps)):
+            panels.append(_build_panel(metric, points, len(distinct)))
+    return tuple(panels)
 
 
-def _first_protocol_values(
-    sweep: SweepLines, metric: str
-) -> dict[Place, SeedStatistics]:
-    """Return the first protocol's values; all protocols of a case share a topology."""
-    values: dict[Place, SeedStatistics] = {}
-    for line in sweep.lines_for_metric(metric):
-        values.setdefault(line.group[0], line.after or next(iter(line.worlds.values())))
-    return values
+def _gaps(sweep: SweepLines) -> dict[Place, SeedStatistics]:
+    """Return each point's spectral gap over its seeds, named as a metric or not."""
+    if lines := sweep.lines_for_metric(GAP):
+        return {line.group[0]: next(iter(line.worlds.values())) for line in lines}
+    values: dict[Place, list[float]] = {}
+    for case, gap in sweep.dimensions[GAP].values.items():
+        values.setdefault(sweep.points_by_case[case], []).append(gap)
+    return {place: SeedStatistics.of(gaps) for place, gaps in values.items()}
 
 
-def _build_panel(
-    metric: str, points: Sequence[NetworkPoint], networks: int
-) -> GapPanel:
+def _requester(sweep: SweepLines, line: SummaryLine) -> str:
+    attempts = sweep.attempts.get(line.group, ())
+    stated = attempts[0].stated_requester if attempts else None
+    return "the first owner" if stated is None else f"peer {stated}"
+
+
+def _points(
+    sweep: SweepLines, lines: list[SummaryLine], gaps: Mapping[Place, SeedStatistics]
+) -> Iterator[NetworkPoint]:
+    """Yield the point of each line that has a value in every seed."""
+    named = []
+    for line in map(sweep.expanded, lines):
+        place = line.group[0]
+        drawn = sweep.networks[place], gaps[place].mean, _requester(sweep, line)
+        named.append(replace(line, setting={**line.setting, "protocol": drawn}))
+    by = distinguishing_axes(named, [], other_axes(sweep))
+    for line in named:
+        place, value = line.group[0], next(iter(line.worlds.values()), None)
+        if value is None or value.count < gaps[place].count:
+            continue
+        rest = format_axis_values(map(sweep.axis_name, by), map(line.setting.get, by))
+        setting = ", ".join(filter(None, (_requester(sweep, line), rest)))
+        yield NetworkPoint(
+            *sweep.networks[place], gaps[place], value, setting, line.influence_mode
+        )
+
+
+def _build_panel(metric: str, points: Sequence[NetworkPoint], asked: int) -> GapPanel:
     by_size = {
         size: rank
         for size in sorted({point.peers for point in points})
@@ -85,7 +136,7 @@ def _build_panel(
         name=metric.replace("-", " "),
         unit=_UNITS[metric],
         points=tuple(points),
-        left_out=networks - len(points),
+        left_out=asked - len(points),
         correlation=_correlation(points),
         by_size=by_size if len(by_size) > 1 else {},
     )
@@ -94,9 +145,12 @@ def _build_panel(
 def _correlation(points: Sequence[NetworkPoint]) -> float | None:
     from scipy.stats import spearmanr
 
+    means: dict[tuple[str, int, float], list[float]] = {}
+    for point in points:
+        means.setdefault(point.network, []).append(point.value.mean)
     # Equal gaps, e.g. of complete graphs, must tie despite rounding errors.
-    gaps = [round(point.gap.mean, 9) for point in points]
-    values = [point.value.mean for point in points]
-    if len(points) < FEWEST or len(set(gaps)) < 2 or len(set(values)) < 2:
+    gaps = [round(gap, 9) for _, _, gap in means]
+    values = list(map(fmean, means.values()))
+    if len(means) < FEWEST or len(set(gaps)) < 2 or len(set(values)) < 2:
         return None
     return float(spearmanr(gaps, values).statistic)

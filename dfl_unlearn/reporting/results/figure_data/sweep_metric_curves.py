@@ -1,7 +1,7 @@
 """Figure data for a sweep's metric along one axis or over two."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
@@ -18,6 +18,11 @@ from dfl_unlearn.reporting.results.figure_data.sweep_data import (
     format_axis_values,
     use_whiskers_if_bands_overlap,
 )
+from dfl_unlearn.reporting.results.sweep_dimensions import (
+    GAP,
+    PEERS,
+)
+from dfl_unlearn.tracing.spread_scores import FRONT_TIME, INFLUENCE_METRICS
 
 _PREFERRED: tuple[World, ...] = ("after", "before", "reference")
 
@@ -69,22 +74,31 @@ def choose_axis_scale(values: Iterable[Any], name: str = "") -> AxisScale:
 def protocol_curves_along_axis(
     sweep: SweepLines, metric: str, axis: str
 ) -> list[AxisCurves]:
-    """Return a curve per protocol, in a panel per setting of the other axes."""
-    world, lines = _select_world_and_lines(sweep, metric, [axis])
+    """Return a curve per protocol, in a panel per setting of the other axes.
+
+    A result without the dimension, such as retraining's for ``epsilon``, has no ``x``.
+    """
+    world, lines = shown_lines(sweep, metric, [axis])
     lines = [line for line in lines if world in line.worlds]
+    levels = [line for line in lines if _lacks(sweep, line, axis)]
+    lines = [line for line in lines if not _lacks(sweep, line, axis)]
     scale = _axis_scale(sweep, lines, axis)
 
     def place(line: SummaryLine) -> float:
         return scale.coordinate_of(line.setting[axis])
 
-    others = ("sweep", "request", *sweep.view.axes)
-    by = _distinguishing_axes(lines, [axis], others)
+    by = distinguishing_axes(
+        lines, _varied_along(sweep, lines, axis), other_axes(sweep)
+    )
     panels = []
-    for values, own in _group_by(lines, by).items():
+    for values, members in _panels(sweep, lines, levels, by).items():
+        own = [line for line in members if not _lacks(sweep, line, axis)]
         curves = []
         for name, part in _by_protocol(own, world).items():
             part.sort(key=place)
             curves.append(SweepCurve(name, tuple(map(place, part)), tuple(part), world))
+        flat = [line for line in members if _lacks(sweep, line, axis)]
+        curves += _level_curves(sweep, flat, axis, world)
         plain = [line for line in own if not line.group[1].startswith(BASELINES)]
         plain = [p for p in plain if world == "after" and "reference" in p.worlds]
         first = min((line.group[1] for line in plain), default="")
@@ -107,10 +121,12 @@ def heat_map_grids_by_protocol(
     sweep: SweepLines, metric: str, axes: tuple[str, str]
 ) -> HeatGrids:
     """Return a grid per protocol; it never averages over another axis."""
-    world, lines = _select_world_and_lines(sweep, metric, axes)
+    world, lines = shown_lines(sweep, metric, axes)
+    axes = _rest_of_axis(sweep, *axes), _rest_of_axis(sweep, *axes[::-1])
+    lines = [line for line in lines if not any(_lacks(sweep, line, a) for a in axes)]
     across, up = (_axis_scale(sweep, lines, axis) for axis in axes)
     grids = {}
-    by = _distinguishing_axes(lines, [], ("sweep", "request"))
+    by = distinguishing_axes(lines, [], ("sweep", "request"))
     parts = {
         " ".join([name, *values]).strip(): part
         for values, own in _group_by(lines, by).items()
@@ -118,8 +134,7 @@ def heat_map_grids_by_protocol(
     }
     for name, part in parts.items():
         if len(_group_by(part, axes)) < len(part):
-            others = (axis for axis in sweep.view.axes if axis not in axes)
-            varied = [axis for axis in others if len(_group_by(part, [axis])) > 1]
+            varied = distinguishing_axes(part, list(axes), other_axes(sweep))
             raise InvalidArgumentError(
                 "axes: must leave one value per cell, got several, which differ in "
                 f"{', '.join(varied)}; fix them with where={{{varied[0]!r}: ...}}"
@@ -131,9 +146,91 @@ def heat_map_grids_by_protocol(
     return HeatGrids(across, up, lines[0].unit, grids)
 
 
+def _lacks(sweep: SweepLines, line: SummaryLine, axis: str) -> bool:
+    return axis in sweep.dimensions and line.setting[axis] == ""
+
+
+def _rest_of_axis(sweep: SweepLines, axis: str, other: str) -> str:
+    """Return e.g. the family in place of ``topology``, if its size is drawn too."""
+    is_part = other in sweep.dimensions and sweep.dimensions[other].axis == axis
+    return f"{axis}.use" if is_part and f"{axis}.use" in sweep.dimensions else axis
+
+
+def other_axes(sweep: SweepLines) -> list[str]:
+    """Return all that can tell lines apart; an axis comes after its dimensions."""
+    names = ["sweep", "request"]
+    for axis in sweep.view.axes:
+        names += [name for name, d in sweep.dimensions.items() if d.axis == axis]
+        names.append(axis)
+    return names
+
+
+def _varied_along(sweep: SweepLines, lines: list[SummaryLine], axis: str) -> list[str]:
+    """Return what varies along a curve; for the gap, the graphs of one size, if any."""
+    if axis != GAP:
+        return [axis]
+    size = PEERS if PEERS in sweep.dimensions else "topology.n"
+    paths = {name: d.path for name, d in sweep.dimensions.items()}
+    shapes = [
+        name
+        for name in other_axes(sweep)
+        if paths.get(name, name).startswith("topology.") and name != size
+    ]
+    return shapes if len(_group_by(lines, shapes)) > 1 else [size]
+
+
+def _panels(
+    sweep: SweepLines,
+    lines: list[SummaryLine],
+    levels: list[SummaryLine],
+    by: Sequence[str],
+) -> dict[tuple[Any, ...], list[SummaryLine]]:
+    """Group lines by setting; a protocol without an option joins all of its values."""
+    options = [
+        a for a in by if a in sweep.dimensions and sweep.dimensions[a].is_of_protocol
+    ]
+
+    def fits(line: SummaryLine, values: Sequence[Any], free: Sequence[str]) -> bool:
+        pairs = zip(by, values, strict=True)
+        return all(axis in free or line.setting[axis] == value for axis, value in pairs)
+
+    def absent(line: SummaryLine) -> list[str]:
+        return [axis for axis in options if _lacks(sweep, line, axis)]
+
+    panels: dict[tuple[Any, ...], list[SummaryLine]] = {}
+    for line in sorted(lines, key=lambda line: len(absent(line))):
+        fitting = [values for values in panels if fits(line, values, absent(line))]
+        for values in fitting or [tuple(line.setting[axis] for axis in by)]:
+            panels.setdefault(values, []).append(line)
+    drawn = {axis: {values[k] for values in panels} for k, axis in enumerate(by)}
+    for line in levels:
+        free = [axis for axis in by if line.setting[axis] not in drawn[axis]]
+        for values in (values for values in panels if fits(line, values, free)):
+            panels[values].append(line)
+    return panels
+
+
+def _level_curves(
+    sweep: SweepLines, lines: list[SummaryLine], axis: str, world: World
+) -> Iterator[SweepCurve]:
+    """Yield a curve without coordinates for each result that lacks the dimension."""
+    by = distinguishing_axes(lines, [], other_axes(sweep))
+    for line in lines:
+        setting = format_axis_values(
+            map(sweep.axis_name, by), (line.setting[name] for name in by)
+        )
+        words = line.setting["protocol"], setting, f"no {sweep.axis_name(axis)}"
+        yield SweepCurve(", ".join(filter(None, words)), (), (line,), world)
+
+
 def _axis_scale(
-    sweep: SweepLines, lines: Iterable[SummaryLine], axis: str
+    sweep: SweepLines, lines: Sequence[SummaryLine], axis: str
 ) -> AxisScale:
+    if not lines:
+        raise MissingInputError(
+            f"axis: must have a value in a complete case, got none of {axis}; choose "
+            "another axis"
+        )
     return choose_axis_scale(
         (line.setting[axis] for line in lines), sweep.axis_name(axis)
     )
@@ -144,35 +241,49 @@ def _unevenness(numbers: Floats) -> float:
     return float(steps.std() / steps.mean())
 
 
-def _select_world_and_lines(
+def shown_lines(
     sweep: SweepLines, metric: str, axes: Sequence[str]
 ) -> tuple[World, list[SummaryLine]]:
     """Return which model's values (``world``) to show, and the metric's lines."""
-    names = ", ".join(sweep.view.axes)
+    numbers = [name for name, d in sweep.dimensions.items() if d.is_number]
+    names = ", ".join([*sweep.view.axes, *numbers])
     for axis in axes:
-        if axis not in sweep.view.axes:
+        if axis not in (*sweep.view.axes, *sweep.dimensions):
             raise InvalidArgumentError(
                 f"axis: must be one of {names}, got {validate.safe_repr(axis)}"
             )
     lines = [line for line in sweep.lines if line.metric == metric]
+    lines = list(map(sweep.expanded, lines or sweep.recorded_costs(metric)))
+    paths = (sweep.dimensions[a].path if a in sweep.dimensions else a for a in axes)
+    is_over_protocols = any(path.startswith("unlearning") for path in paths)
+    if metric in INFLUENCE_METRICS and not is_over_protocols:
+        lines = [
+            replace(line, setting={**line.setting, "protocol": ""})
+            for line in sweep.once_per_training(lines)
+        ]
     for world in _PREFERRED:
         if any(world in line.worlds for line in lines):
             return world, lines
+    if lines and metric == FRONT_TIME:
+        raise MissingInputError(
+            f"{metric}: must be finite in a case, got influence that had not arrived "
+            "when training ended; train for more rounds"
+        )
     raise MissingInputError(
         f"{metric}: must be measured in a complete case, got no value; list it under "
         "evaluation.metrics and run the sweep"
     )
 
 
-def _distinguishing_axes(
+def distinguishing_axes(
     lines: list[SummaryLine], along: list[str], others: Sequence[str]
 ) -> list[str]:
     """Return the ``others`` that give each protocol one line per point ``along``."""
     by: list[str] = []
     for own in _group_by(lines, ["protocol"]).values():
         for axis in others:
-            repeated = len(_group_by(own, along + by)) < len(own)
-            if repeated and axis not in along + by and len(_group_by(own, [axis])) > 1:
+            separated = len(_group_by(own, [*along, *by, axis]))
+            if separated > len(_group_by(own, along + by)):
                 by.append(axis)
     return by
 

@@ -66,7 +66,7 @@ class PrivacyPanel:
     @property
     def is_over_training(self) -> bool:
         """Whether its epsilons are the targets of private training."""
-        return self.curves[0].lines[0].claim.training_epsilon is not None
+        return any(c.lines[0].claim.training_epsilon is not None for c in self.curves)
 
     @property
     def ticks(self) -> list[float]:

@@ -1,0 +1,72 @@
+"""The metric rows of a run from which nothing is to be forgotten."""
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from dfl_unlearn.engine.sample_privacy import format_epsilon
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
+from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable
+from dfl_unlearn.unlearning.apply import unlearn
+
+TRAINING = "training"
+"""The ``protocol`` of these rows; their ``request`` is "", and ``world`` ``after``."""
+EPSILON = "epsilon-spent"
+PRIVACY_NOTE = (
+    "ε is the differential privacy of each sample in one run, at the δ of its privacy "
+    "budget (by default 1e-05). It covers no initial weights, class weights or "
+    "statistics that came from the samples."
+)
+_TRAINED = {"protocol": TRAINING, "request": "", "world": "after", "settings": ""}
+_UNITS = {
+    "test-accuracy": "fraction",
+    "cost-payload-bytes": "bytes",
+    "cost-simulated-seconds": "seconds",
+}
+
+
+def evaluate_training(run: TrainedRun, metrics: Iterable[str] = ()) -> ResultsTable:
+    """Return the test score, the metrics that need no request, the costs and ε."""
+    unchanged = unlearn(run, [], "retrain")
+    names = dict.fromkeys([f"test-{run.score}", *metrics])
+    scores = evaluate(unchanged, (), "before", optional=names)
+    totals: dict[str, float | None] = {
+        "cost-payload-bytes": run.traffic().bytes[-1:].sum(),
+        EPSILON: run.privacy.epsilon if run.privacy else None,
+    }
+    if run.history is not None and run.history.simulated_seconds is not None:
+        totals["cost-simulated-seconds"] = run.history.simulated_seconds[-1]
+    case = run.folder.name if run.folder else ""
+    rows = [{**row, **_TRAINED} for row in scores.rows]
+    rows += training_rows(
+        totals, case=case, round=run.state.round, seed=run.config.seed
+    )
+    return ResultsTable(rows=tuple(rows))
+
+
+def training_rows(
+    values: Mapping[str, float | None], *, case: str, round: int, seed: int
+) -> list[dict[str, Any]]:
+    """Return a row of the whole network for each metric that has a value."""
+    common = {"case": case, "round": round, "seed": seed, **_TRAINED}
+    return [
+        {
+            **common,
+            "peer": NETWORK,
+            "hop": NETWORK,
+            "set": "test" if metric.startswith("test-") else "",
+            "metric": metric,
+            "value": float(value),
+            "unit": _UNITS.get(metric, ""),
+        }
+        for metric, value in values.items()
+        if value is not None
+    ]
+
+
+def describe_privacy(epsilon: float | None) -> str:
+    """Return what stands in place of a certificate for training."""
+    if epsilon is None or not math.isfinite(epsilon):
+        return "not private"
+    return f"private, ε = {format_epsilon(epsilon)}"
