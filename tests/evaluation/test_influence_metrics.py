@@ -14,12 +14,12 @@ from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate
-from dfl_unlearn.evaluation.metrics import influence_spread as module
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.topology.schedules import Constant
+from dfl_unlearn.tracing import spread_scores as module
 from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
 from dfl_unlearn.unlearning.apply import unlearn
 
@@ -106,12 +106,12 @@ def test_a_better_connected_network_is_crossed_earlier():
 def test_the_trace_is_made_once_for_all_protocols(run, monkeypatch):
     calls = []
 
-    def counted(run, source):
+    def counted(run, source, *rest):
         calls.append(source)
         return best_influence(run, source)
 
-    monkeypatch.setattr(module, "training_influence", counted)
-    module._traces.clear()
+    monkeypatch.setattr(module, "measured_or_estimated", counted)
+    module._recent.clear()
     rows = measured(run, protocols=("fine-tune", "retrain", "newton-fisher"))
     assert calls == [2]
     values = {(r["metric"], r["peer"]): set() for r in rows}
@@ -123,7 +123,7 @@ def test_the_trace_is_made_once_for_all_protocols(run, monkeypatch):
 def test_kept_traces_do_not_grow_without_end(run):
     for peer in range(6):
         measured(run, request=ForgetRequest.samples(peer=peer, indices=[0]))
-    assert len(module._traces) <= module._KEPT
+    assert len(module._recent) <= module._KEPT
 
 
 def test_one_peer_s_view_has_that_peer_s_values(run):

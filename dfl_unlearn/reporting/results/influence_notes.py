@@ -13,6 +13,11 @@ def joined_modes(modes: Iterable[str]) -> str:
     return _BETWEEN.join(sorted(distinct))
 
 
+def is_mixed(cell: str) -> bool:
+    """Return whether a cell of ``influence-mode`` names several modes."""
+    return _BETWEEN in cell
+
+
 def mode_words(modes: Iterable[str]) -> str:
     """Return ``describe_modes`` for cells of ``influence-mode``."""
     return describe_modes(joined_modes(modes).split(_BETWEEN))
@@ -22,7 +27,7 @@ def short_mode_words(cell: str) -> str:
     """Return ``mode_words`` in a length that fits an axis."""
     if cell == UNRECORDED:
         return "possibly estimated"
-    return "mixed modes" if _BETWEEN in cell else mode_words([cell])
+    return "mixed modes" if is_mixed(cell) else mode_words([cell])
 
 
 def mixed_modes_note(modes: Iterable[str]) -> str:
@@ -31,9 +36,10 @@ def mixed_modes_note(modes: Iterable[str]) -> str:
     if UNRECORDED in cell:
         return (
             "Versions up to 0.5.0 measured influence in small cases and estimated it "
-            "in others, so these values may mix modes; repeat the study in a new folder."
+            "in others, so these values may mix modes; repeat the study in a new "
+            "folder."
         )
-    if _BETWEEN in cell:
+    if is_mixed(cell):
         return (
             f"These values mix modes of influence ({cell}), which are not comparable; "
             "repeat the study in a new folder, with one mode as its option influence."

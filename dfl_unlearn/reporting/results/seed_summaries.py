@@ -14,8 +14,8 @@ from dfl_unlearn.evaluation.tables.before_after_summary import ranking_direction
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.results.influence_notes import (
+    is_mixed,
     joined_modes,
-    mixed_modes_note,
 )
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
 
@@ -142,7 +142,7 @@ def summarize_over_seeds(
         modes = network[INFLUENCE_MODE].astype("str").groupby(groups.ngroup())
         lines[INFLUENCE_MODE] = modes.agg(joined_modes).to_numpy()
         lines["note"] = [
-            "; ".join(filter(None, (note, mixed_modes_note([mode]))))
+            "; ".join(filter(None, (note, "mixed modes" * is_mixed(mode))))
             for note, mode in zip(lines["note"], lines[INFLUENCE_MODE], strict=True)
         ]
     lines["asked"] = lines["point"].map(pd.Series(point_numbers).value_counts())

@@ -246,11 +246,12 @@ def shown_lines(
 ) -> tuple[World, list[SummaryLine]]:
     """Return which model's values (``world``) to show, and the metric's lines."""
     numbers = [name for name, d in sweep.dimensions.items() if d.is_number]
-    names = ", ".join([*sweep.view.axes, *numbers])
+    names = ", ".join(sweep.view.axes) or "the sweep's axes"
     for axis in axes:
         if axis not in (*sweep.view.axes, *sweep.dimensions):
             raise InvalidArgumentError(
-                f"axis: must be one of {names}, got {validate.safe_repr(axis)}"
+                f"axis: must be one of {names}, got {validate.safe_repr(axis)}; or "
+                f"give one of the numbers {', '.join(numbers)}"
             )
     lines = [line for line in sweep.lines if line.metric == metric]
     lines = list(map(sweep.expanded, lines or sweep.recorded_costs(metric)))
