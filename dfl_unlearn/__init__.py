@@ -69,6 +69,14 @@ _TOPICS = {
     },
     "Faults and Byzantine peers": {
         "FaultPlan": "dfl_unlearn.engine.failures.plan",
+        "MessageLoss": "dfl_unlearn.engine.failures.fault_models",
+        "Delay": "dfl_unlearn.engine.failures.fault_models",
+        "Straggler": "dfl_unlearn.engine.failures.fault_models",
+        "MarkovChurn": "dfl_unlearn.engine.failures.fault_models",
+        "ScheduledChurn": "dfl_unlearn.engine.failures.fault_models",
+        "NetworkSplit": "dfl_unlearn.engine.failures.fault_models",
+        "Duplicate": "dfl_unlearn.engine.failures.fault_models",
+        "Reorder": "dfl_unlearn.engine.failures.fault_models",
         "SignFlip": "dfl_unlearn.engine.failures.byzantine",
         "NoisyMessages": "dfl_unlearn.engine.failures.byzantine",
         "LittleIsEnough": "dfl_unlearn.engine.failures.byzantine",
@@ -230,6 +238,14 @@ __all__ = [  # noqa: RUF022
     "NetworkClock",
     # Faults and Byzantine peers
     "FaultPlan",
+    "MessageLoss",
+    "Delay",
+    "Straggler",
+    "MarkovChurn",
+    "ScheduledChurn",
+    "NetworkSplit",
+    "Duplicate",
+    "Reorder",
     "SignFlip",
     "NoisyMessages",
     "LittleIsEnough",
@@ -344,6 +360,16 @@ if TYPE_CHECKING:
         LittleIsEnough,
         NoisyMessages,
         SignFlip,
+    )
+    from dfl_unlearn.engine.failures.fault_models import (
+        Delay,
+        Duplicate,
+        MarkovChurn,
+        MessageLoss,
+        NetworkSplit,
+        Reorder,
+        ScheduledChurn,
+        Straggler,
     )
     from dfl_unlearn.engine.failures.plan import FaultPlan
     from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock

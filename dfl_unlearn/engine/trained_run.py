@@ -115,6 +115,7 @@ class CarriedOut:
             influence remaining in its model, or None if unknown.
         attempt: Key of the attempt that applied the request, or "" if it had none.
         certificate: Its certificate as issued; see ``TrainedRun.certificates``.
+        departed: Peers that had left under faults, and that it does not cover.
     """
 
     request_id: str
@@ -123,6 +124,7 @@ class CarriedOut:
     pending: Mapping[int, float | None] = field(default_factory=dict)
     attempt: str = ""
     certificate: Certificate | None = field(default=None, compare=False, repr=False)
+    departed: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -399,7 +401,8 @@ class TrainedRun:
             (5, 10)
         """
         params = personalized_params(self.state.params, self.personal)
-        index = self.topology.member(peer)
+        departed = self.carried_out[-1].departed if self.carried_out else ()
+        index = self.topology.member(peer, departed)
         model = self.model.personalized(self.personal.get(index, {}))
         module = standalone_module(model, params[index])
         return with_preprocessing(module, self.data, preprocess)

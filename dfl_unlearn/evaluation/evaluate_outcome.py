@@ -252,7 +252,10 @@ class EvaluationView:
     @cached_property
     def members(self) -> list[int]:
         """Indices of the remaining peers; a departing peer is never counted."""
-        return self.outcome.topology.members.tolist() if self.peer is None else [0]
+        if self.peer is not None:
+            return [0]
+        peers = self.outcome.topology.members.tolist()
+        return [peer for peer in peers if peer not in self.outcome.departed]
 
     @property
     def state(self) -> PeerState:

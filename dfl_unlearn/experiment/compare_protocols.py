@@ -24,7 +24,11 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.metrics import metrics as registered
 from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.run_unlearning import Refusal, try_protocols_on_requests
-from dfl_unlearn.reporting.results.comparison_rows import AGAINST_RETRAINING, Row
+from dfl_unlearn.reporting.results.comparison_rows import (
+    AGAINST_RETRAINING,
+    Row,
+    lower_bound_column,
+)
 from dfl_unlearn.reporting.results.default_attack import (
     LOSS_ATTACK,
     REFERENCE_ATTACK,
@@ -159,6 +163,7 @@ class ProtocolComparison(ExportableTable, ResultsView):
             for row in side.rows
         ]
         frame = pd.DataFrame(records).set_index("protocol")
+        frame = frame.assign(**lower_bound_column(side.rows))
         numbers = ("computing-peers", "epsilon", "delta")
         return frame.astype(dict.fromkeys(numbers, "float64"))
 

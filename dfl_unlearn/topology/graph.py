@@ -277,10 +277,14 @@ class Topology:
         position = degrees.argmax() if peer == "hub" else degrees.argmin()
         return int(self.members[position])
 
-    def member(self, peer: int | str) -> int:
-        """Return a peer's index, by index or name; it must not have left."""
+    def member(self, peer: int | str, departed: tuple[int, ...] = ()) -> int:
+        """Return a peer's index, by index or name; it must not have left.
+
+        Raises:
+            UnknownPeerError: If it has left, or is among the ``departed`` of a fault.
+        """
         number = self.peer_index(peer)
-        if number in self.left:
+        if number in self.left or number in departed:
             raise UnknownPeerError(
                 "peer: must be in the network, got "
                 f"{format_peer(self.labels, number)}, which has left; use the run from "

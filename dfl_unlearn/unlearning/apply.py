@@ -20,6 +20,7 @@ from dfl_unlearn.data.merge_requests import coalesce as coalesce_requests
 from dfl_unlearn.data.preprocessing_assumptions import statistics_of, with_statistics
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.failures.absent_owners import announcer
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
@@ -59,6 +60,7 @@ from dfl_unlearn.unlearning.checks import (
     check_conditions_listed,
     check_custom_averaging,
     check_messages_guarded,
+    check_proven_under_faults,
     check_request_kind,
     pre_release_message_guard,
 )
@@ -87,11 +89,13 @@ from dfl_unlearn.unlearning.requests.optimizer_state_reset import (
     drop_stale_optimizer_state,
 )
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    INDEPENDENT_FAULTS,
     without_departed_peer_data,
 )
 from dfl_unlearn.unlearning.requests.requester_departure import (
     check_reference_peers,
     drop_departed_peers,
+    restrict_to_remaining_peers,
     without_departing_peer,
 )
 from dfl_unlearn.unlearning.requests.residual_influence import (
@@ -441,6 +445,7 @@ class _UnlearningAttempt:
         check_messages_guarded(outcome, name)
         check_conditions_listed(outcome, name)
         check_custom_averaging(outcome, name)
+        check_proven_under_faults(outcome, name)
         check_released(outcome.certificate, outcome.ledger)
         if releases := outcome.ledger.entries[len(self.run.ledger.entries) :]:
             facts = {"models": state_digest(outcome.state)}
@@ -460,8 +465,9 @@ class _UnlearningAttempt:
         """Add pending and departed peers, communication cost and common notes."""
         run, request = self.run, self.request
         outcome = drop_departed_peers(mark_still_influenced_peers(outcome))
+        outcome = restrict_to_remaining_peers(outcome)
         cost = add_communication_cost(
-            outcome.cost, outcome.messages, run, request.requester
+            outcome.cost, outcome.messages, run, announcer(run, request)
         )
         certificate = _add_common_certificate_notes(outcome.certificate, run, request)
         if certificate is not None:
@@ -496,11 +502,12 @@ class _UnlearningAttempt:
         left = np.zeros(self.run.topology.n, dtype=np.bool_)
         if outcome.progress is not None:
             left[list(outcome.progress.left_before("computed"))] = True
-        retained = without_departed_peer_data(self.scaled, left).data.without(
-            self.request
-        )
+        after = replace(self.scaled, data=self.scaled.data.without(self.request))
+        retained = without_departed_peer_data(after, left).data
         run = without_departing_peer(self.run, self.request)
-        retrained = retrain_cached(run.on_remaining_graph(self.request), retained)
+        retrained = retrain_cached(
+            run.on_remaining_graph(self.request), retained, absent=outcome.departed
+        )
         return replace(outcome, reference=retrained)
 
     def store(self, outcome: Outcome) -> Outcome:
@@ -561,6 +568,10 @@ def _add_common_certificate_notes(
     captured = run.model.loss_condition
     if captured is not None and captured not in certificate.assumptions:
         certificate = with_condition(certificate, captured)
+    listed = (each.name for each in certificate.assumptions)
+    if run.config.faults.unreliable and INDEPENDENT_FAULTS.name not in listed:
+        assumptions = (*certificate.assumptions, INDEPENDENT_FAULTS)
+        certificate = replace(certificate, assumptions=assumptions)
     notes = list(certificate.notes)
     if request.coalesced and not request.is_records:
         notes.append(

@@ -32,7 +32,12 @@ from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_owners_present,
 )
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
-from dfl_unlearn.unlearning.support import optional_method, run_check, support_of
+from dfl_unlearn.unlearning.support import (
+    no_proof_for_faults,
+    optional_method,
+    run_check,
+    support_of,
+)
 
 
 def check_before_training(
@@ -92,7 +97,8 @@ def check_attempt(
                 f"record=RecordPlan.for_protocols({_record_plan_argument_text(protocol)})"
             )
         )
-    check_owners_present(run, request)
+    if not support_of(protocol).serves_absent_owner:
+        check_owners_present(run, request)
     run_check(protocol, "check", run, request)
 
 
@@ -194,6 +200,16 @@ def check_custom_averaging(outcome: Outcome, name: str) -> None:
             f"averaging, got {certificate.status} of {name}, whose proof assumes "
             "products with W; use retrain"
         )
+
+
+def check_proven_under_faults(outcome: Outcome, name: str) -> None:
+    """Reject an epsilon whose protocol does not declare a proof for faults."""
+    certificate = outcome.certificate
+    if certificate is None or certificate.status not in CLAIMED:
+        return
+    is_proven = support_of(outcome.protocol).serves_faults
+    if certificate.epsilon and outcome.run.config.faults.unreliable and not is_proven:
+        raise no_proof_for_faults(name)
 
 
 def _record_plan_argument_text(protocol: UnlearningProtocol) -> str:

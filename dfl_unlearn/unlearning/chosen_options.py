@@ -21,6 +21,7 @@ from dfl_unlearn.unlearning.support import optional_method
 
 P = TypeVar("P")
 
+AGAINST_ARCS = "against_arcs"
 _FIRST_RELEASE = 1
 _LAST_RELEASE = {
     "no_ball": _FIRST_RELEASE,
@@ -35,6 +36,7 @@ _LAST_RELEASE = {
     "float64_messages": VERSION_0_4,
     "pseudoinverse": VERSION_0_4,
     "float64_convex_token": VERSION_0_5,
+    AGAINST_ARCS: VERSION_0_5,
 }
 """The last release that took each of the ``earlier_steps``."""
 
@@ -48,6 +50,8 @@ def chosen_earlier_steps(
         last = _LAST_RELEASE[name]
         # The first release is known by its runs, since its attempts have no number.
         applies = not run.keyed if last == _FIRST_RELEASE else active_release() <= last
+        if name == AGAINST_ARCS:
+            applies = applies and run.topology.directed and run.config.faults.unreliable
         if applies:
             steps.add(name)
     return {"earlier_steps": tuple(sorted(steps))} if steps else {}

@@ -10,7 +10,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
-from dfl_unlearn.unlearning.support import run_check, support_of
+from dfl_unlearn.unlearning.support import no_proof_for_faults, run_check, support_of
 
 
 def check_statistics_supported(
@@ -99,8 +99,12 @@ def _check_compatible(
             f"{name}, which averages entire models; use retrain or fine-tune"
         )
     if config.faults.unreliable and not support.serves_faults:
-        raise UnsupportedRequestError(
-            f"protocol: must support a network with faults, got {name}, which assumes "
-            "that every peer is available; use newton-fisher, rr-du or retrain"
-        )
+        if not config.faults.transient:
+            raise UnsupportedRequestError(
+                f"protocol: must support a network with faults, got {name}, which "
+                "assumes that no peer leaves or crashes; use retrain"
+            )
+        needs_noise = support.claim == "certified" and not support.epsilon_is_optional
+        if needs_noise or support.noised_only or support.needs_private:
+            raise no_proof_for_faults(name)
     run_check(protocol, "check_training", config)

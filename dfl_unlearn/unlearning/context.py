@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,11 @@ from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.failures.absent_owners import (
+    announcer,
+    retain_set,
+    uncovered_peers,
+)
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
 from dfl_unlearn.engine.messages.transport import (
@@ -43,6 +49,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     owner_ledger_names,
     release_recipients,
 )
+from dfl_unlearn.unlearning.chosen_options import AGAINST_ARCS
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.declared_reads import WatchedRun, without_older_state
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
@@ -70,7 +77,7 @@ from dfl_unlearn.unlearning.requests.recovery_learning_rates import (
     with_learning_rate,
 )
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
-from dfl_unlearn.unlearning.support import support_of
+from dfl_unlearn.unlearning.support import no_proof_for_faults, support_of
 
 Work = float | Mapping[int, float] | NDArray[np.float64]
 
@@ -80,7 +87,8 @@ class ProtocolContext:
 
     It holds their models, counts gradients, messages, simulated time and the recovery
     curve, and records what was read; ``outcome`` returns all that. Whenever models
-    change outside ``train``, momentum and the trainer's other state restart.
+    change outside ``train``, momentum and the trainer's other state restart. Under
+    transient faults, it resends every message but those of training until it arrives.
 
     Args:
         protocol: The protocol, for its name and its ``ProtocolSupport``.
@@ -123,17 +131,27 @@ class ProtocolContext:
         if self._support.without_requester:
             run = without_departing_peer(run, request)
         self._before, self._run = run, run.on_remaining_graph(request)
-        self._retain, self._state = run.data.without(request), run.state
+        self._retain, self._state = retain_set(run, request), run.state
         self.request, self.rng = request, rng or run.rng
         self.members: list[int] = run.topology.members.tolist()
         self.transport, self._cost = run.transport(), Cost()
         self.notes: list[str] = []
-        self._faulty = run.config.faults.unreliable
+        self._faulty = run.config.faults.unreliable and self._support.serves_faults
+        if isinstance(self.transport, FaultyTransport):
+            earlier = getattr(protocol, "earlier_steps", ())
+            self.transport.follows_arcs = AGAINST_ARCS not in earlier
+            if not self._faulty:
+                self.transport.enlist(request.requester)
         self._certificate: Certificate | None = None
         self._replaced = self._has_broadcast = self._is_local = False
         self._visits, self._awaits_models = 0, False
         self._descent: ReleaseDescent | None = None
         self._is_fully_released = False
+
+    @cached_property
+    def root(self) -> int:
+        """The peer that announces the request: the requester, unless it is gone."""
+        return announcer(self._before, self.request)
 
     @property
     def models(self) -> Tensor:
@@ -163,7 +181,7 @@ class ProtocolContext:
     @run.setter
     def run(self, run: TrainedRun) -> None:
         if run.data is not self._run.data:
-            self._retain = run.data.without(self.request)
+            self._retain = retain_set(run, self.request)
         self._run = run
 
     @property
@@ -266,8 +284,8 @@ class ProtocolContext:
     def recover(self, models: Tensor, rounds: int, *, restart: bool = True) -> None:
         """Adopt models and train; ``restart`` repeats the whole learning-rate decay.
 
-        Under faults it must follow the ``broadcast`` of these models, and peers that
-        have not received them do not take part.
+        With ``serves_faults``, it must follow the ``broadcast`` of these models under
+        faults, and peers that have not received them do not take part.
         """
         self._require("recover without a broadcast", faults=self._has_broadcast)
         self._check_rounds(rounds)
@@ -326,7 +344,7 @@ class ProtocolContext:
         how: Dissemination = "tree",
         nbytes: int | None = None,
     ) -> Tensor:
-        """Send a value from one peer to all; under faults, only the corrected model.
+        """Send a value to all peers; with ``serves_faults``, only the corrected model.
 
         Args:
             source: The sending peer.
@@ -417,6 +435,7 @@ class ProtocolContext:
         Raises:
             SensitivityUnprovenError: For a second value without ``part``.
         """
+        self._require_proof_for_faults()
         if part is None and self._certificate is not None:
             raise SensitivityUnprovenError(
                 "release: must be called once for a certificate, got a second value; "
@@ -498,9 +517,10 @@ class ProtocolContext:
         fields.setdefault("progress", progress_under_faults(transport))
         if self._certificate is not None:
             status = self._certificate.status
-            lacking = (
-                isinstance(transport, FaultyTransport) and not transport.current.all()
-            )
+            lacking = False
+            if isinstance(transport, FaultyTransport):
+                uncovered = list(uncovered_peers(self._before, self.request))
+                lacking = not np.delete(transport.current, uncovered).all()
             status = "pending" if lacking and status in CLAIMED else status
             ledger.commit(self.request.request_id, status=status)
         return Outcome(
@@ -524,6 +544,10 @@ class ProtocolContext:
         check_released(certificate, ledger, always=not has_private_account(ledger))
         if self._descent is not None and relies_on_noise(certificate):
             self._descent.check(certificate)
+
+    def _require_proof_for_faults(self) -> None:
+        if self._run.config.faults.unreliable and not self._support.serves_faults:
+            raise no_proof_for_faults(label_of(self._protocol))
 
     def _note_exchange(self, rounds: int) -> None:
         if rounds and self._descent is not None:

@@ -28,6 +28,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import scaled_like, with_statistics
 from dfl_unlearn.data.request_description import describe_records, describe_request
 from dfl_unlearn.data.source_row_positions import without_departed_tests
+from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.preprocessed_module import with_preprocessing
@@ -53,7 +54,7 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.certificates.simulated_or_secure_noise import (
     requests_with_seeded_noise,
 )
-from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.cost import LOWER_BOUND_REASON, Cost, ignores_schedule
 from dfl_unlearn.unlearning.declared_reads import holds_unreleased_state, sources_read
 from dfl_unlearn.unlearning.forgetting_scores import ForgettingScores
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
@@ -205,6 +206,20 @@ class Outcome:
         return self.run.network_after(self.request)
 
     @cached_property
+    def departed(self) -> tuple[int, ...]:
+        """The peers that left by a fault, and no longer count as part of the network.
+
+        As after ``departure="leave"``, their rows hold the mean of the others.
+        """
+        return uncovered_peers(self.run, self.request)
+
+    @property
+    def time_is_lower_bound(self) -> bool:
+        """Whether ``cost.simulated_seconds`` omits waiting for a schedule's links."""
+        kinds = (transfer.kind for transfer in self.messages.transfers)
+        return self.run.config.schedule is not None and ignores_schedule(kinds)
+
+    @cached_property
     def _test_scores(self) -> str:
         params = personalized_params(self.state.params, self.personal)
         return format_test_scores(
@@ -257,7 +272,7 @@ class Outcome:
         tensors = {
             f"peer{i}{'.pending' if i in self.still_holding else ''}/{name}": value
             for i, row in enumerate(self.state.params)
-            if i not in self.topology.left
+            if i not in (*self.topology.left, *self.departed)
             for name, value in self.run.model.state_dict(row).items()
         }
         path = Path(path)
@@ -299,7 +314,7 @@ class Outcome:
         Raises:
             RefusedError: If the peer has not received the corrected model.
         """
-        if (index := self.topology.member(peer)) in self.still_holding:
+        if (index := self.topology.member(peer, self.departed)) in self.still_holding:
             raise RefusedError(
                 f"peer: must hold a corrected model, got {index}, which is still "
                 "influenced by a forget set; choose another"
@@ -371,7 +386,7 @@ class Outcome:
     def still_holding(self) -> frozenset[int]:
         """Peers whose model was not corrected, in this or an earlier request."""
         earlier = {i for past in self.run.carried_out for i in past.pending}
-        return frozenset(earlier | set(self.pending))
+        return frozenset(earlier | set(self.pending)).difference(self.departed)
 
     @property
     def carried_out(self) -> CarriedOut:
@@ -383,6 +398,7 @@ class Outcome:
             rows={i: int(gone[data.rows(i)].sum()) for i in self.request.peers},
             pending={i: self.residual_influence[i][0] for i in self.pending},
             attempt=self.attempt,
+            departed=self.departed,
             certificate=self.certificate,
         )
 
@@ -558,6 +574,11 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     remarks = [
         str(text) for key, text in outcome.info.items() if key.startswith("note")
     ]
+    if outcome.time_is_lower_bound:
+        remarks.append(
+            f"The simulated time of {outcome.cost.simulated_seconds:.1f} s is a lower "
+            f"bound: {LOWER_BOUND_REASON}."
+        )
     if warning or remarks or outcome.notes:
         facts["notes"] = " ".join([warning, *remarks, "; ".join(outcome.notes)]).strip()
     return {key: validate.strip_control_chars(text) for key, text in facts.items()}

@@ -1,11 +1,13 @@
 """Cost of unlearning in messages, gradients, bytes and seconds."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, ClassVar
 
 from dfl_unlearn.engine.messages.simulated_time import (
     simulated_unlearning_seconds,
     unattributed_sample_gradients,
+    waiting_round_seconds,
 )
 
 if TYPE_CHECKING:
@@ -15,6 +17,13 @@ if TYPE_CHECKING:
 
 FORWARD_COST = 1 / 3
 """The cost of a forward pass, in gradients."""
+TIME = "cost-simulated-seconds"
+LOWER_BOUND = "time-is-lower-bound"
+"""The column of frames that says whether ``ignores_schedule`` applies."""
+LOWER_BOUND_REASON = (
+    "its own messages use the fixed graph, and do not wait for the schedule's links"
+)
+_SCHEDULED = frozenset({"training", "recovery", "calibration", "residual"})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,20 +112,31 @@ def add_communication_cost(
     rest = unattributed_sample_gradients(log, n, unrounded, rounding)
     unknown = rest > 0 and cost.rounds > 0 and not each.any()
     each[requester] += rest
+    pace, waited = run.config.clock.pace(n, run.rng), 0.0
+    if (draws := run.faults()) is not None:
+        speeds = pace.samples_per_s / draws.slowness_outside_rounds
+        pace = replace(pace, samples_per_s=speeds)
+        waited = log.waited_rounds * waiting_round_seconds(run.setup)
     return replace(
         cost,
         messages=len(log),
         payload_bytes=log.nbytes,
         max_edge_bytes=log.max_edge_bytes(),
         computing_peers=None if unknown else int((each > 0).sum()),
-        simulated_seconds=simulated_unlearning_seconds(
+        simulated_seconds=waited
+        + simulated_unlearning_seconds(
             log,
-            run.config.clock.pace(n, run.rng),
+            pace,
             samples=samples,
             requester=requester,
             rounding=rounding,
         ),
     )
+
+
+def ignores_schedule(kinds: Iterable[str]) -> bool:
+    """Return whether some messages, by kind, are no rounds of gossip on a schedule."""
+    return not _SCHEDULED.issuperset(kinds)
 
 
 def incomplete_cost_notes(cost: Cost, topology: "Topology") -> tuple[str, ...]:

@@ -8,6 +8,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run_events import Source
+from dfl_unlearn.errors import UnsupportedRequestError
 
 Check = Literal["check", "check_model", "check_network", "check_training"]
 Query = Literal[
@@ -26,7 +27,11 @@ class ProtocolSupport:
             it ends the guarantees of earlier requests and of private training.
         needs: The required parts of the training record.
         claim: The strongest possible certificate status.
-        serves_faults: Whether it supports networks with faults.
+        serves_faults: Whether it handles faults itself, and its proof covers them.
+            Otherwise its ``ProtocolContext`` waits out transient faults, provided that
+            it claims no epsilon.
+        serves_absent_owner: Whether it needs nothing from an owner that has left.
+        epsilon_is_optional: Whether it also runs without the epsilon of its ``claim``.
         serves_local_layers: Whether it supports layers that are never averaged.
         serves_graphs: Whether it supports ``ForgetRequest.graph``. Its
             ``ProtocolContext`` then computes on the graph after the request.
@@ -62,6 +67,8 @@ class ProtocolSupport:
     after_any_steps: bool = False
     without_requester: bool = False
     refits_preprocessing: bool = False
+    serves_absent_owner: bool = False
+    epsilon_is_optional: bool = False
 
     def __post_init__(self) -> None:
         """Validate the sources, on which the guarantees of other requests depend."""
@@ -125,3 +132,11 @@ def run_check(protocol: object, name: Check, *arguments: object) -> None:
     """Call one of a protocol's checks, if it has it."""
     if (check := optional_method(protocol, name)) is not None:
         check(*arguments)
+
+
+def no_proof_for_faults(name: str) -> UnsupportedRequestError:
+    """Return the refusal of an epsilon that is proven only for a reliable network."""
+    return UnsupportedRequestError(
+        f"protocol: must support a network with faults, got {name}, whose ε has no "
+        "proof for them; use retrain"
+    )

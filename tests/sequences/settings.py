@@ -9,15 +9,19 @@ from torch import nn
 
 from dfl_unlearn import (
     ClientSampling,
+    Delay,
     DpGossip,
     DSgd,
     FlatModel,
     ForgetRequest,
     LeastSquares,
     LocalSteps,
+    MarkovChurn,
     PeerData,
     RecordPlan,
+    ScheduledChurn,
     SimulationConfig,
+    Straggler,
     simulate,
     zoo,
 )
@@ -28,6 +32,13 @@ ROWS, WIDTH, CLASSES, BOUND = 6, 3, 3, 1.0
 FULL = LocalSteps(batch_size=None, learning_rate=0.5)
 RECORD = RecordPlan(parts=RecordPlan().parts | {"training_residual"}, every=1)
 STATISTICS = RecordPlan(parts=RECORD.parts | {"curvature"}, every=1)
+FOUR_FAULTS = (
+    MessageLoss(p=0.1),
+    MarkovChurn(p_leave=0.1, p_return=0.6),
+    Delay(probabilities=(0.7, 0.3)),
+    Straggler(share=0.3, slowdown=3),
+)
+LEAVING = ScheduledChurn(events=((3, 1, "leave"),))
 
 
 @dataclass(frozen=True)
@@ -77,6 +88,11 @@ SETTINGS = {
         }
     ),
     "dropout": Setting({"local": FULL}, model="dropout"),
+    "four faults": Setting({"local": FULL, "faults": FaultPlan(models=FOUR_FAULTS)}),
+    # The first request of a sequence concerns peer 1.
+    "departed owner": Setting(
+        {"local": FULL, "faults": FaultPlan(models=(MessageLoss(p=0.1), LEAVING))}
+    ),
 }
 
 

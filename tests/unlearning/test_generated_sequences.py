@@ -55,7 +55,9 @@ def test_all_sequences(setting, tmp_path):
     assert checker.counts["claims"] > 100
 
 
-@pytest.mark.matrix(cover=(), also=["batch normalization", "private, contracting"])
+@pytest.mark.matrix(
+    cover=(), also=["batch normalization", "private, contracting", "departed owner"]
+)
 @pytest.mark.long
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_a_seeded_part_of_the_sequences(setting, tmp_path):

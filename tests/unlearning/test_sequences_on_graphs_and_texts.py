@@ -4,6 +4,7 @@ Each sequence is played in two worlds that differ in the first request's forget 
 """
 
 import random
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import product
 
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 from scipy.sparse import csr_array
 from sequences.events import STEPS, Request
+from sequences.settings import FOUR_FAULTS
 from sequences.worlds import BASE, Player, Step, World
 
 from dfl_unlearn import (
@@ -81,7 +83,7 @@ def graph_setting(backbone, **options):
     return train, protocols, GRAPH_REQUESTS
 
 
-def text_setting(peers, *names):
+def text_setting(peers, *names, **options):
     pytest.importorskip("transformers")
     pytest.importorskip("peft")
     from language import small_language
@@ -92,7 +94,7 @@ def text_setting(peers, *names):
         data, model = getattr(small_language, peers)()
         if other:
             model = model.on([*model.texts[-2:], *model.texts[2:]])
-        config = SimulationConfig(rounds=2, evaluate_every=0)
+        config = SimulationConfig(rounds=2, evaluate_every=0, **options)
         return simulate("path", data, model, config)
 
     def shortened(name):
@@ -195,3 +197,32 @@ def test_a_graph_that_keeps_its_nodes_is_found(tmp_path, monkeypatch):
     faults, _ = played("GNN with lost messages", tmp_path, 1)
     assert ("the models depend on the forget set", "retrain() of nodes") in faults
     assert ("the graph has the forgotten nodes", "retrain() of nodes") in faults
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["graph", "texts"])
+@pytest.mark.parametrize(
+    "models",
+    [
+        pytest.param(FOUR_FAULTS, id="all"),
+        *(pytest.param((one,), marks=pytest.mark.slow) for one in FOUR_FAULTS),
+    ],
+)
+def test_transient_faults_refuse_no_method(kind, models):
+    def accepted(faults):
+        if kind == "graph":
+            train, protocols, requests = graph_setting("sgc", faults=faults)
+        else:
+            names = "lune", "npo", "scope-aware", "dual-optim"
+            train, protocols, requests = text_setting(
+                "text_peers", *names, faults=faults
+            )
+        run = train(False)
+        for name, protocol in protocols.items():
+            with suppress(DflUnlearnError):
+                outcome = unlearn(run, requests[0], protocol)
+                yield name, outcome.status
+
+    reliable = dict(accepted(FaultPlan()))
+    assert len(reliable) >= 4
+    assert dict(accepted(FaultPlan(models=models))) == reliable

@@ -50,6 +50,12 @@ class MarkovChurn:
     Attributes:
         p_leave: Probability that a peer that is up is down in the next round.
         p_return: Probability that a peer that is down is up in the next round.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, MarkovChurn
+        >>> fault = MarkovChurn(p_leave=0.05, p_return=0.3)
+        >>> FaultPlan(models=(fault,)).transient
+        True
     """
 
     p_leave: float
@@ -85,6 +91,12 @@ class ScheduledChurn:
             checkpoint.
         checkpoint_every: Rounds between local checkpoints; before the first, the
             initial parameters are used. Only for ``checkpoint``.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, ScheduledChurn
+        >>> fault = ScheduledChurn(events=((90, 3, "leave"),))
+        >>> FaultPlan(models=(fault,)).transient
+        False
     """
 
     events: tuple[tuple[int, int, Event], ...]
@@ -125,6 +137,12 @@ class MessageLoss:
     """Every message is lost independently with probability p, without notification.
 
     ``p`` is in [0, 1).
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, MessageLoss
+        >>> fault = MessageLoss(p=0.05)
+        >>> FaultPlan(models=(fault,)).transient
+        True
     """
 
     p: float
@@ -158,6 +176,12 @@ class Delay:
     Attributes:
         probabilities: Probabilities of a delay of 0, 1, ..., d_max rounds; sum to 1.
         max_staleness: Maximum age of a model in rounds, at most 64; None is d_max.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, Delay
+        >>> fault = Delay(probabilities=(0.8, 0.2))
+        >>> FaultPlan(models=(fault,)).transient
+        True
     """
 
     probabilities: tuple[float, ...]
@@ -211,6 +235,12 @@ class Straggler:
         slowdown: k, the number of rounds that its local work takes.
         policy: With ``last``, neighbours use the straggler's last model meanwhile. With
             ``wait``, all peers wait, which costs simulated time and changes no result.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, Straggler
+        >>> fault = Straggler(share=0.25, slowdown=4)
+        >>> FaultPlan(models=(fault,)).transient
+        True
     """
 
     share: float
@@ -234,6 +264,12 @@ class NetworkSplit:
     """A temporary network partition: no message crosses between the two sides.
 
     ``peers`` form one side. The split lasts from round ``start`` to ``end``, exclusive.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, NetworkSplit
+        >>> fault = NetworkSplit(start=5, end=9, peers=(0, 1))
+        >>> FaultPlan(models=(fault,)).transient
+        True
     """
 
     start: int
@@ -269,6 +305,12 @@ class Duplicate:
 
     A delivered message is duplicated with probability ``p``. This changes no result;
     occurrences are counted.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, Duplicate
+        >>> fault = Duplicate(p=0.1)
+        >>> FaultPlan(models=(fault,)).transient
+        True
     """
 
     p: float
@@ -289,6 +331,12 @@ class Reorder:
 
     A delivered message is overtaken by a later one with probability ``p``. This changes
     no result; occurrences are counted.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, Reorder
+        >>> fault = Reorder(p=0.1)
+        >>> FaultPlan(models=(fault,)).transient
+        True
     """
 
     p: float

@@ -209,6 +209,12 @@ class FaultPlan:
         return any(not isinstance(m, ByzantineAttack) for m in self.models)
 
     @property
+    def transient(self) -> bool:
+        """Whether waiting can outlast every fault: no peer leaves or crashes."""
+        events = {what for model in self._scheduled_churn for *_, what in model.events}
+        return events.isdisjoint({"leave", "crash"})
+
+    @property
     def delay(self) -> Delay | None:
         """The plan's ``Delay`` model, or None."""
         return next((m for m in self.models if isinstance(m, Delay)), None)

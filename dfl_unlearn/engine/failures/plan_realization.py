@@ -396,6 +396,14 @@ class FaultRealization:
                 slow[peers] = np.maximum(slow[peers], model.slowdown)
         return slow
 
+    @property
+    def slowness_outside_rounds(self) -> NDArray[np.float64]:
+        """Slowdown of each peer's work for a protocol, under either policy."""
+        slow = np.ones(self.n)
+        for model, peers in self._slow:
+            slow[peers] = np.maximum(slow[peers], model.slowdown)
+        return slow
+
     # --- per-message faults ---
 
     def arcs(self, r: int) -> Arcs:

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
-from dfl_unlearn.engine.messages.transport import Dissemination
+from dfl_unlearn.engine.messages.transport import Dissemination, incoming_neighbours
 
 Edge = tuple[int, int]
 Arrived = tuple[NDArray[np.int64], NDArray[np.bool_]]
@@ -85,12 +85,14 @@ class BroadcastState:
         how: Dissemination,
         parents: dict[int, int],
         generator: np.random.Generator | None,
+        incoming: list[list[int]] | None = None,
     ) -> None:
-        """Start a broadcast."""
+        """Start a broadcast; ``incoming`` replaces the peers that can send to each."""
         self.source, self.kind, self.nbytes, self.how = source, kind, nbytes, how
         self.numbers: dict[Edge, int] = {}
         self.coming: dict[Edge, int] = {}
         self._parents, self._generator = parents, generator
+        self._incoming = incoming
 
     def forget(self, peers: Sequence[int]) -> None:
         """Discard the deliveries to crashed peers, so that they get a new copy."""
@@ -118,8 +120,10 @@ class BroadcastState:
                 if (near := neighbours[i])
             ]
         found = []
+        if self._incoming is None:
+            self._incoming = incoming_neighbours(neighbours)
         for j in np.flatnonzero(lacking).tolist():
-            near = [i for i in neighbours[j] if senders[i]]
+            near = [i for i in self._incoming[j] if senders[i]]
             if self.how == "tree":
                 parent = self._parents.get(j)
                 near = [parent] if parent in near else near[:1]

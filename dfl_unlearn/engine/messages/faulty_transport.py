@@ -17,6 +17,10 @@ peer that crashes restarts from a copy that predates the request and so lacks th
 again; the originating peer writes it to disk before sending. A peer that lacks it sends
 no model: it is excluded from mixing as if it were down, and the version stamps of the
 base class reject its messages.
+
+Waiting for all. A protocol that knows nothing of faults begins with ``enlist``. All its
+messages but those of training are then resent until they arrive, so faults only delay
+it. That needs faults by which no peer leaves or loses its state.
 """
 
 from collections.abc import Iterable, Sequence
@@ -24,6 +28,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from dfl_unlearn._core.peer_names import format_peer_id
 from dfl_unlearn._core.run_size_limits import MESSAGES, check_limit
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization, RoundFaults
@@ -72,6 +77,9 @@ class FaultyTransport(Transport):
         duplicates: Number of copies that arrived after the first and were dropped.
         stale: Number of attempts to send a model that predates the request.
         sums: Number of all-reduces since ``freeze_all_reduce_members``.
+        waits_for_all: Whether ``enlist`` was called.
+        follows_arcs: False sends broadcasts against a directed graph's arcs, as
+            versions up to 0.5.0 did.
     """
 
     def __init__(
@@ -94,6 +102,8 @@ class FaultyTransport(Transport):
         self._everyone = [list(near) for near in self._neighbours]
         self._numbers = np.zeros(topology.n, dtype=np.int64)
         self._handing: BroadcastState | None = None
+        self.waits_for_all = False
+        self.follows_arcs = True
 
     @property
     def now(self) -> RoundFaults:
@@ -130,14 +140,21 @@ class FaultyTransport(Transport):
         self._trees = {}
         first = int(np.flatnonzero(self.members)[0])
         reached = {first} | {c for level in self._tree_levels(first) for _, c in level}
+        if self.topology.directed:  # sums must also get back
+            up = self._all_reduce_edges_by_step(first)[: -self._steps_down(first)]
+            reached &= {first} | {child for level in up for child, _ in level}
         cut = [int(i) for i in np.flatnonzero(self.members) if int(i) not in reached]
         if cut:
             raise RefusedError(
                 "network: must stay connected without the peers that left "
-                f"({_format_peers(np.flatnonzero(self.left))}), got "
-                f"{_format_peers(cut)} cut off from the others, so no all-reduce is "
-                "possible; no privacy budget was spent and nothing was released: use "
-                "rr-du"
+                f"({self.names(np.flatnonzero(self.left))}), got "
+                f"{self.names(cut)} cut off from the others, so no all-reduce is "
+                "possible; no privacy budget was spent and nothing was released: "
+                + (
+                    "no protocol runs on these parts"
+                    if self.topology.directed
+                    else "use rr-du"
+                )
             )
 
     def all_reduce(
@@ -178,10 +195,35 @@ class FaultyTransport(Transport):
                 )
                 raise RefusedError(
                     "request: must come from a peer that is available, got peer "
-                    f"{peer}, {why}; no privacy budget was spent and nothing was "
-                    "released: ask again later, or with a larger patience"
+                    f"{format_peer_id(self.topology.labels, peer)}, {why}; "
+                    "no privacy budget was spent and nothing was "
+                    "released: " + self.remedy
                 )
             self.clock += 1
+            self.log.waited_rounds += 1
+
+    @property
+    def remedy(self) -> str:
+        """What to do if peers stay unreachable."""
+        token = "; rr-du runs without them" * (not self.topology.directed)
+        return (
+            "raise the fault plan's patience, or let peers that never return 'leave' "
+            f"in ScheduledChurn and use retrain{token}"
+        )
+
+    def names(self, peers: Iterable[int]) -> str:
+        """Name peers for a message, e.g. ``peers 1 (ada), 4 (bob)``."""
+        names = [format_peer_id(self.topology.labels, int(peer)) for peer in peers]
+        return f"peer{'s' * (len(names) != 1)} {', '.join(names)}"
+
+    def enlist(self, source: int) -> None:
+        """Announce a request, and from now on wait until each message has arrived."""
+        self.wait_for(source)
+        self.mark("received")
+        self.waits_for_all = True
+        self.announce(source)
+        super().correct()
+        self.applied[:] = max(self.clock - 1, 0)
 
     def correct(self, peers: object = None) -> None:
         """Do nothing; peers are marked as corrected when they acknowledge."""
@@ -205,6 +247,8 @@ class FaultyTransport(Transport):
         Returns:
             The number of rounds until all peers held it or ``patience`` ran out.
         """
+        if self.waits_for_all:
+            return super().broadcast(source, kind, payload_bytes, how, generator)
         if how == "gossip_average":
             raise UnsupportedRequestError(
                 "dissemination: must not be 'gossip_average' in a network with faults "
@@ -219,7 +263,13 @@ class FaultyTransport(Transport):
         self._check_send_allowed(kind)
         parents = {c: p for level in self._tree_levels(source) for p, c in level}
         self._handing = BroadcastState(
-            source, kind, payload_bytes, how, parents, generator
+            source,
+            kind,
+            payload_bytes,
+            how,
+            parents,
+            generator,
+            None if self.follows_arcs else self._everyone,
         )
         self.required = self._request
         begin = self.clock
@@ -228,6 +278,9 @@ class FaultyTransport(Transport):
                 break  # every holder has left
             self.forward_correction()
             self.clock += 1
+        # Each round in which some peer got the model counts by its transit time.
+        useful = np.unique(np.delete(self.applied, source))
+        self.log.waited_rounds += self.clock - begin - int((useful >= begin).sum())
         return self.clock - begin
 
     def forward_correction(self, copy: int = 0) -> None:
@@ -353,11 +406,13 @@ class FaultyTransport(Transport):
             if self.clock - begin > self.patience:
                 ends = {end for edge in waiting for end in edge}
                 down = sorted(i for i in ends if not self.now.up[i]) or sorted(ends)
+                unchanged = "no privacy budget was spent and nothing was released"
+                if self.waits_for_all:  # private rounds may have come first
+                    unchanged = "the run is unchanged"
                 raise RefusedError(
                     f"{kind}: must get through between all peers that have not left "
                     f"within {self.patience} rounds, got no path to "
-                    f"{_format_peers(down)}; no privacy budget was spent and nothing "
-                    "was released: raise the fault plan's patience"
+                    f"{self.names(down)}; {unchanged}: {self.remedy}"
                 )
             self._transmit_once(kind, waiting, payload_bytes, coming, 0)
             waiting = {
@@ -366,6 +421,7 @@ class FaultyTransport(Transport):
                 if edge not in coming or coming[edge] > self.clock
             }
             self.clock += 1
+            self.log.waited_rounds += bool(waiting)
 
     def _transmit_once(
         self,
@@ -427,8 +483,3 @@ class FaultyTransport(Transport):
         """Allocate a sender's next sequence number."""
         self._numbers[source] += 1
         return int(self._numbers[source]) - 1
-
-
-def _format_peers(peers: Sequence[int] | NDArray[np.int64]) -> str:
-    names = ", ".join(str(int(i)) for i in peers)
-    return f"peer {names}" if len(peers) == 1 else f"peers {names}"

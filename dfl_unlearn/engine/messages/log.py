@@ -96,7 +96,7 @@ class Transfer:
 
 @dataclass(frozen=True, eq=False)
 class EventDrivenRounds:
-    """Event-driven rounds in a log; their duration is fixed regardless of traffic.
+    """Rounds in a log that training's own clock has timed: event-driven or faulty ones.
 
     ``samples`` counts each peer's per-sample gradients, shape ``(N,)``; ``seconds`` is
     simulated time.
@@ -111,9 +111,10 @@ class MessageLog:
     """All messages of one unlearning attempt, in order.
 
     ``guarded`` tells whether a ``Guard`` blocked messages until a noised release.
-    ``paced`` holds event-driven rounds for the simulated clock. ``rounding_excess`` is
+    ``paced`` holds the rounds that are already timed, and ``waited_rounds`` counts the
+    network rounds that other messages lost to faults. ``rounding_excess`` is
     the amount by which the cost's integer counts exceed the logged work, in per-sample
-    gradients. These two are not stored on disk.
+    gradients. These three are not stored on disk.
     """
 
     def __init__(self, *, guarded: bool = False) -> None:
@@ -122,6 +123,7 @@ class MessageLog:
         self.transfers: list[Transfer] = []
         self.paced: list[EventDrivenRounds] = []
         self.rounding_excess = 0.0
+        self.waited_rounds = 0
         self._works: list[tuple[int, NDArray[np.int64], NDArray[np.float64]]] = []
 
     def append(

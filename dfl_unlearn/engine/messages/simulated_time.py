@@ -25,6 +25,7 @@ arrived.
 """
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -33,6 +34,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization, RoundFaults
 from dfl_unlearn.engine.messages.compute_and_link_speeds import (
     CommunicationStep,
@@ -130,14 +132,14 @@ class PeerClocks:
 class TrainingClock:
     """The peers' simulated clocks during training; identical for every engine."""
 
-    def __init__(self, setup: "EngineSetup") -> None:
-        """Start before round 0."""
+    def __init__(self, setup: "EngineSetup", first: int = 0) -> None:
+        """Start before round ``first``."""
         config, data = setup.config, setup.data
         self._schedule = trainer_mixing_topologies(config.trainer, setup.schedule)
         self._form = config.trainer.form
         self._ahead, self._participants = setup.ahead, setup.participants
-        self._faults = None
-        if config.faults:
+        self._faults, self._first = setup.draws, first
+        if config.faults and setup.draws is None:
             self._faults = FaultRealization.of(config.faults, self._schedule, setup.rng)
         self._pace = config.clock.pace(data.n, setup.rng)
         self._seconds = (
@@ -150,7 +152,7 @@ class TrainingClock:
         self._reset()
 
     def _reset(self) -> None:
-        self._clocks, self._round = PeerClocks(self._pace), 0
+        self._clocks, self._round = PeerClocks(self._pace), self._first
         self._up = np.ones(len(self._seconds), dtype=np.bool_)
 
     @property
@@ -161,7 +163,7 @@ class TrainingClock:
     def after(self, t: int) -> float:
         """Return the time at which the last peer finishes round t (from 0).
 
-        Skipped rounds are simulated too; asking for an earlier round restarts from 0.
+        Skipped rounds are simulated too; asking for an earlier round starts again.
         """
         if t < self._round - 1:
             self._reset()
@@ -213,6 +215,15 @@ class TrainingClock:
                 ways = self._pace.transit_times(links, self._nbytes)
             self._linked = (topology, links, ways)
         return self._linked[1:]
+
+
+def waiting_round_seconds(setup: "EngineSetup") -> float:
+    """Return how long a round of waiting lasts: as one of training without faults.
+
+    Faults are drawn per round, so this is also the timeout before a message is resent.
+    """
+    reliable = replace(setup.config, faults=FaultPlan())
+    return TrainingClock(replace(setup, config=reliable, draws=None)).after(0)
 
 
 def gossip_messages(topology: Topology) -> CommunicationStep:
@@ -272,9 +283,8 @@ def simulated_unlearning_seconds(
     """Return the simulated duration of an unlearning attempt, in seconds.
 
     Messages are processed in log order. Each leaves once its sender has received and
-    computed everything before it, so independent steps overlap. With faults this is a
-    lower bound: rounds spent waiting for peers that are down, or for a token timeout,
-    take no time here.
+    computed everything before it, so independent steps overlap. Rounds that were lost
+    to faults are not included; see ``waiting_round_seconds``.
 
     ``samples`` is the attempt's number of per-sample gradients, with Hessian-vector
       products counted twice. Work that the log attributes to no peer is placed at the

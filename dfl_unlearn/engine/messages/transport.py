@@ -188,7 +188,7 @@ class Transport:
         if how == "gossip_average":
             rounds = self.topology.mixing_rounds()
             for _ in range(rounds):
-                self.exchange(kind, payload_bytes)
+                self.exchange_all(kind, payload_bytes)
             return rounds
         levels = self._tree_levels(source)
         if how == "flood":
@@ -198,6 +198,14 @@ class Transport:
         for edges in levels:
             self._retransmit_until_delivered(kind, edges, payload_bytes)
         return len(levels)
+
+    def announce(self, source: int) -> None:
+        """Send an empty message down a tree to all peers; it corrects none of them."""
+        Transport.broadcast(self, source, "request", 0, "tree")
+
+    def exchange_all(self, kind: str, payload_bytes: int) -> None:
+        """Like ``exchange``, but resend every lost message until it arrives."""
+        Transport.exchange(self, kind, payload_bytes)
 
     def notify(
         self, source: int, kind: str, payload_bytes: int, hops: int | None = None
@@ -427,11 +435,7 @@ class Transport:
             return _server_up_and_down_edges(peers, peers)
         down = up = self._tree_levels(root)
         if self.topology.directed:  # paths to the root form a different tree
-            senders: list[list[int]] = [[] for _ in self._neighbours]
-            for i, near in enumerate(self._neighbours):
-                for j in near:
-                    senders[j].append(i)
-            up = _bfs_tree(root, senders)
+            up = _bfs_tree(root, incoming_neighbours(self._neighbours))
         return [[(c, p) for p, c in edges] for edges in reversed(up)] + down
 
     def _tree_levels(self, root: int) -> list[list[tuple[int, int]]]:
@@ -444,6 +448,15 @@ class Transport:
 def neighbour_lists(network: Topology) -> list[list[int]]:
     """Return each peer's out-neighbours in ascending order."""
     return [sorted(network.graph.neighbors(i)) for i in range(network.n)]
+
+
+def incoming_neighbours(neighbours: list[list[int]]) -> list[list[int]]:
+    """Return the peers that can send to each peer, in ascending order."""
+    senders: list[list[int]] = [[] for _ in neighbours]
+    for i, near in enumerate(neighbours):
+        for j in near:
+            senders[j].append(i)
+    return senders
 
 
 def _bfs_tree(root: int, neighbours: list[list[int]]) -> list[list[tuple[int, int]]]:

@@ -30,6 +30,7 @@ from dfl_unlearn.engine.callbacks import (
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.events.backend import EventBackend, make_local_backend
 from dfl_unlearn.engine.failures.faults_per_shard import FaultCounter
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.joins import Join, training_stages
 from dfl_unlearn.engine.kernels.selection import with_auto_kernel_resolved
 from dfl_unlearn.engine.messages.simulated_time import (
@@ -432,6 +433,17 @@ def continue_training(
         >>> state.round
         5
     """
+    return continue_under_faults(run, data, state, rounds, None)
+
+
+def continue_under_faults(
+    run: TrainedRun,
+    data: PeerData,
+    state: PeerState,
+    rounds: int,
+    draws: FaultRealization | None,
+) -> tuple[PeerState, int]:
+    """Run ``continue_training`` under the given faults; None draws them."""
     if isinstance(run, TrainedRun) and isinstance(data, PeerData):
         data = data if run.data.layout else with_one_input(data)
     _check_continuation(run, data, state, rounds)
@@ -444,7 +456,9 @@ def continue_training(
         make_local_backend(config),
         rng_after_request(run.rng, run.ledger, config.private),
     )
-    setup = replace(run.setup, data=data, config=config, rng=rng, ahead=run.ahead)
+    setup = replace(
+        run.setup, data=data, config=config, rng=rng, ahead=run.ahead, draws=draws
+    )
     with limited_threads(config.blas_threads), closing(backend):
         backend.start(setup, state)
         before = _count_sample_gradients(backend, setup, state.round)

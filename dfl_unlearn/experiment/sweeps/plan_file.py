@@ -23,7 +23,7 @@ from dfl_unlearn.experiment import Experiment, read_experiment, to_config
 from dfl_unlearn.experiment.in_memory_inputs import holding
 from dfl_unlearn.experiment.sweeps.axes import to_json_value
 from dfl_unlearn.experiment.sweeps.case_input_digests import Inputs, inputs_of
-from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
+from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep, case_name_of_config
 from dfl_unlearn.experiment.sweeps.released_names import (
     with_recorded_methods,
     with_recorded_names,
@@ -158,8 +158,12 @@ def write_plan(root: Path, plan: Mapping[str, Any]) -> None:
         write_file(place, text)
 
 
-def check_folder_matches_plan(root: Path, plan: Mapping[str, Any]) -> None:
+def check_folder_matches_plan(
+    root: Path, plan: Mapping[str, Any], cases: Sequence[PlannedCase] = ()
+) -> None:
     """Check that a folder is new, empty, or holds a subset of this sweep.
+
+    It may also hold just the trainings of some ``cases``, which then reuse them.
 
     Raises:
         UnsafeFormatError: If it is a symbolic link.
@@ -182,6 +186,11 @@ def check_folder_matches_plan(root: Path, plan: Mapping[str, Any]) -> None:
         return
     old = read_sweep_plan(root)
     kept = {entry["case"] for entry in plan["cases"]}
+    base = old.get("base", {})
+    if "evaluation" in base and not base.get("forget"):
+        alone = {"forget": [], "unlearning": [], "evaluation": base["evaluation"]}
+        experiments = (case.experiment for case in cases if case.experiment.forget)
+        kept |= {case_name_of_config(to_config(one) | alone) for one in experiments}
     gone = [entry for entry in old["cases"] if entry["case"] not in kept]
     if not gone:
         return

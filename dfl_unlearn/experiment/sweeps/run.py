@@ -171,7 +171,7 @@ def run_sweep(
         if most > 1 or engine == "ray":
             used = {key: one for case in inputs.values() for key, one in case.items()}
             sent = serialize_inputs(used, objects) if used else {}
-    check_folder_matches_plan(root, plan)
+    check_folder_matches_plan(root, plan, cases)
     _import_table_libraries()
     with (
         ExitStack() as opened,
@@ -186,7 +186,7 @@ def run_sweep(
         _ensure_lock_file(root / "lock")
         held = RunFolder(root)
         opened.enter_context(held.locked())
-        check_folder_matches_plan(root, plan)
+        check_folder_matches_plan(root, plan, cases)
         outdated = set_aside_outdated_cases(root, digests)
         write_plan(root, plan)
         failures = ChecksummedLog(root / FAILURES, held.locked)

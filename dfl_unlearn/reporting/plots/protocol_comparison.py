@@ -37,7 +37,11 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrap_to_width,
 )
 from dfl_unlearn.reporting.plots.registry import plots
-from dfl_unlearn.reporting.results.comparison_rows import Column, Row
+from dfl_unlearn.reporting.results.comparison_rows import (
+    LOWER_BOUND_CAPTION,
+    Column,
+    Row,
+)
 from dfl_unlearn.reporting.results.protocol_comparison import (
     PREPARATION,
     UNCONVERGED,
@@ -67,6 +71,7 @@ class _BarColumn:
     text: Callable[[float], str]
     full: float | None = None
     reference: float = math.nan
+    lower_bounds: Sequence[int] = ()  # rows
 
     def relative_position(self, value: float) -> float:
         """Return the relative position of a finite value in the column, from 0 to 1."""
@@ -137,6 +142,8 @@ def comparison(
         each = math.ceil(len(columns) / parts)
         for first in range(0, len(columns), each):  # continue in a table below
             pen.table(table.displayed_rows, columns[first : first + each])
+        if notes and any(column.lower_bounds for column in columns):
+            pen.note(LOWER_BOUND_CAPTION)
         if notes and table.reference:
             pen.note("Vertical ticks mark the retrained model.")
         if (
@@ -194,7 +201,12 @@ def _bar_columns(
         )
     for title, field, text in map(_COSTS.__getitem__, costs):
         costs_of = (getattr(row.cost, field, None) for row in rows)
-        yield _BarColumn(title, [math.nan if c is None else c for c in costs_of], text)
+        values = [math.nan if cost is None else cost for cost in costs_of]
+        is_time = field == "simulated_seconds"
+        bounds = [
+            k for k, row in enumerate(rows) if is_time and row.time_is_lower_bound
+        ]
+        yield _BarColumn(title, values, text, lower_bounds=bounds)
 
 
 def _slower_than_retraining(rows: Sequence[Row]) -> list[str]:
@@ -318,7 +330,8 @@ class _TablePainter:
                 x, self.y, "no value" if row.outcome else "", self._small, c=GREY
             )
             return
-        self._write(x, self.y, column.text(value), self._size)
+        sign = "≥ " * (k in column.lower_bounds)
+        self._write(x, self.y, sign + column.text(value), self._size)
         if math.isinf(value):
             return
         top, thick = self.y + 1.1 * self._line, 0.46 * self._line

@@ -17,6 +17,7 @@ from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import (
     EPSILON,
     PRIVACY_NOTE,
+    TRAINING,
     describe_privacy,
 )
 from dfl_unlearn.reporting.results.benchmark_trials import (
@@ -36,6 +37,7 @@ from dfl_unlearn.reporting.results.comparison_rows import (
     as_verbatim,
     cost_scores,
     format_guarantee,
+    lower_bound_column,
     protocol_dependence_note,
     shared_scores,
     text_table,
@@ -203,6 +205,7 @@ class BenchmarkTable(ExportableTable):
             record |= {"reason": row.reason, "best": " ".join(best)}
             records.append(record | (row.match.columns() if row.match else {}))
         frame = pd.DataFrame(records).fillna({"matches-retraining": ""})
+        frame = frame.assign(**lower_bound_column(row for _, row in rows))
         return frame.assign(**self._setting_columns(rows))
 
     def _setting_columns(self, rows: Sequence[tuple[Block, Row]]) -> dict[str, Any]:
@@ -259,7 +262,7 @@ class BenchmarkTable(ExportableTable):
         if any(t.group != t.request_id for b in self.blocks for t in b.trials):
             over += " and the peers forgotten in turn"
         return text_table(
-            [(block.title, block.rows) for block in self.blocks],
+            [(block.title, block.rows) for block in side_by_side(self.blocks)],
             [
                 c
                 for c in self.columns
@@ -273,12 +276,24 @@ class BenchmarkTable(ExportableTable):
     def _best_metrics(self) -> Iterator[list[str]]:
         """Yield the metrics that are marked in each row."""
         names = [column.metric for column in self.columns]
-        for block, best in zip(self.blocks, self._text_table(names).best, strict=True):
+        for block, best in zip(
+            side_by_side(self.blocks), self._text_table(names).best, strict=True
+        ):
             for row in range(len(block.rows)):
                 yield [name for k, name in enumerate(names, 1) if (row, k) in best]
 
     def _crashed(self) -> list[str]:
         return [t.method for b in self.blocks for t in b.trials if t.crashed]
+
+
+def side_by_side(blocks: Sequence[Block]) -> list[Block]:
+    """Return the blocks to show; without protocols, one with a row per setting."""
+    rows = [(block.title, row) for block in blocks for row in block.rows]
+    if not rows or any(row.method != TRAINING for _, row in rows):
+        return list(blocks)
+    # A lower ε costs accuracy, so none of these rows is the best.
+    named = tuple(replace(row, method=title, is_setting=True) for title, row in rows)
+    return [replace(blocks[0], title="Training", rows=named)]
 
 
 def _training_words(view: SweepView) -> dict[str, str]:
@@ -426,6 +441,7 @@ def _method_row(method: str, trials: Sequence[Trial]) -> Row:
         epsilon=epsilon,
         guarantee=guarantee,
         retained_epsilon=largest_retained_epsilon(attempts),
+        time_is_lower_bound=any(attempt.time_is_lower_bound for attempt in attempts),
     )
 
 
@@ -519,7 +535,10 @@ def _notes(blocks: Sequence[Block]) -> Iterator[str]:
     }
     if titles := [title for title, notes in said.items() if notes]:
         where = f" This concerns {'; '.join(titles)}." * (len(titles) < len(blocks))
-        yield said[titles[0]][0] + where
+        note = said[titles[0]][0]
+        if any(trial.is_training for block in blocks for trial in block.trials):
+            note = note.partition(". ")[0] + "."  # the rest concerns unlearning
+        yield note + where
     prepared: dict[str, list[Cost]] = {}
     for block in blocks:
         for trial in block.trials:

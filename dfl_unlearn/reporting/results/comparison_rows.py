@@ -39,7 +39,7 @@ from dfl_unlearn.reporting.results.ties import (
 )
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.cost import LOWER_BOUND, LOWER_BOUND_REASON, TIME, Cost
 from dfl_unlearn.unlearning.forgetting_note import CLASS, CLEAR_DROP, TRIGGER
 
 Scores = Mapping[str, float]
@@ -63,6 +63,9 @@ RETAINED_EPSILON = "retained ε"
 _PRIVACY = (
     "differential privacy of each retained sample; the guarantee "
     "concerns the forget set"
+)
+LOWER_BOUND_CAPTION = (
+    f"≥ marks a lower bound on a protocol's time: {LOWER_BOUND_REASON}."
 )
 _ABBREVIATIONS = {"rr-du": "randomized-restart decentralized unlearning (RR-DU)"}
 _EXPONENTS = {"k": 3, "M": 6, "G": 9, "T": 12}
@@ -263,6 +266,8 @@ class Row:
         retained_epsilon: The largest of ``Outcome.privacy``, for private runs.
         attack: The membership attack that suits the request.
         match: Its differences from retraining over several seeds, or None.
+        time_is_lower_bound: As for an ``Outcome``, in any of its runs.
+        is_setting: Whether it is a setting of training, which competes with none.
     """
 
     method: str
@@ -278,6 +283,12 @@ class Row:
     retained_epsilon: float | None = None
     attack: str = REFERENCE_ATTACK
     match: Match | None = None
+    time_is_lower_bound: bool = False
+    is_setting: bool = False
+
+    def is_lower_bound(self, column: Column) -> bool:
+        """Return whether a cell's true value may be larger."""
+        return self.time_is_lower_bound and column.metric == TIME
 
     @property
     def privacy_columns(self) -> dict[str, float]:
@@ -319,6 +330,7 @@ class Row:
         if cell.std > 0 or (cell.std == 0 and column not in COSTS):
             spread = column.format_number(cell.std, rounded=True)
             text = f"{text.removesuffix(' s')} ± {spread}"
+        text = "≥ " * self.is_lower_bound(column) + text
         return text + f" ({cell.count}/{cell.total})" * (cell.count < cell.total)
 
     def printed_value(self, column: Column) -> Decimal | None:
@@ -326,11 +338,17 @@ class Row:
         cell = self.cells.get(column.metric)
         if cell is None or not math.isfinite(cell.mean):
             return None
-        if self.reason or cell.count < self.runs:
+        if self.reason or cell.count < self.runs or self.is_lower_bound(column):
             return None
         text = column.format_number(cell.mean, rounded=cell.std > 0)
         number, _, unit = text.replace(",", "").partition(" ")
         return Decimal(number).scaleb(_EXPONENTS.get(unit[:1], 0))
+
+
+def lower_bound_column(rows: Iterable[Row]) -> dict[str, list[bool]]:
+    """Return what a data frame gains if any row's time is a lower bound."""
+    flags = [row.time_is_lower_bound for row in rows]
+    return {LOWER_BOUND: flags} if any(flags) else {}
 
 
 def cost_scores(cost: Cost) -> dict[str, float]:
@@ -481,6 +499,8 @@ def text_table(
         legend["guarantee"] = "the weakest certificate and the largest ε of all runs"
     if any("/" in row.text(column) for row in rows for column in columns):
         caption += " (k/n): only k of n runs have a value."
+    if any(row.is_lower_bound(column) for row in rows for column in columns):
+        caption += f" {LOWER_BOUND_CAPTION}"
     ranges = (_chance(section, chosen, reference) for _, section in sections)
     if chance := describe_chance(ranges):
         caption += f" An {chance}."
@@ -601,7 +621,10 @@ def _best_cells(
     rivals = {
         k: row
         for k, row in enumerate(rows)
-        if row.world == "after" and row.runs and competes(row.method)
+        if row.world == "after"
+        and row.runs
+        and competes(row.method)
+        and not row.is_setting
     }
     floor = next((row.cells for row in rows if row.method == NOISE_FLOOR), {})
     for place, column in enumerate(columns, start=1):

@@ -296,6 +296,7 @@ def _protocol_row(name: str, outcome: Outcome, scores: Mapping[str, float]) -> R
         guarantee=format_guarantee(claim, epsilon, [outcome.status]),
         outcome=outcome,
         attack=attack_for(outcome),
+        time_is_lower_bound=outcome.time_is_lower_bound,
         retained_epsilon=privacy.epsilon if (privacy := outcome.privacy) else None,
     )
 

@@ -18,6 +18,7 @@ from dfl_unlearn.reporting.results.influence_notes import (
     joined_modes,
 )
 from dfl_unlearn.reporting.results.sweep_labels_and_certificates import CLAIMS
+from dfl_unlearn.unlearning.cost import LOWER_BOUND, TIME
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -136,6 +137,8 @@ def summarize_over_seeds(
     told = "infinite in " + lines["infinite"].astype(str)
     told = told + " of " + lines["rows"].astype(str) + " seeds"
     told = told.where(lines["infinite"] > 0, "")
+    is_bound = (lines[LOWER_BOUND] > 0) & (lines["metric"] == TIME)
+    told = told.mask(is_bound, "lower bound")
     lines["note"] = told.mask(lines["withheld"], "no reference")
     traced = [INFLUENCE_MODE] * (INFLUENCE_MODE in rows)
     if traced:
@@ -202,11 +205,14 @@ def _weakest_guarantee(
     key = ["case", "protocol", "request"]
     told = network[key].astype("str").merge(claims, on=key, how="left")
     ranks = told["claim"].map(rank).fillna(0).to_numpy()
-    bounds = {name: told[name].to_numpy() for name in ("epsilon", _RETAINED)}
+    bounds = {
+        name: told[name].to_numpy() for name in ("epsilon", _RETAINED, LOWER_BOUND)
+    }
     groups = network.assign(rank=ranks, **bounds).groupby(by, sort=False, observed=True)
     least = groups["rank"].min().map(lambda k: CLAIMS[int(k) - 1] if k else "")
     largest = {
         "nominal_epsilon": groups["epsilon"].max(),
         _RETAINED: groups[_RETAINED].max(),
+        LOWER_BOUND: groups[LOWER_BOUND].max(),
     }
     return pd.DataFrame({"claim": least, **largest})

@@ -24,7 +24,7 @@ from dfl_unlearn.reporting.results.sweep_cases import Case, is_of_first_release
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.folder.run_io import LEDGER
 from dfl_unlearn.unlearning.contracts import label_of
-from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.cost import Cost, ignores_schedule
 from dfl_unlearn.unlearning.protocol_json import is_retired, protocol_of
 from dfl_unlearn.unlearning.support import support_of
 
@@ -67,6 +67,7 @@ class Attempt:
     requester: int | None = None
     stated_requester: int | str | None = None
     cost: Cost | None = field(default=None, compare=False)
+    time_is_lower_bound: bool = False
 
     @property
     def claim(self) -> str:
@@ -104,6 +105,7 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
         claims = {at: _read_certificate(folder, at) for at in releases}
         trainer = config.get("training", {}).get("trainer", {})
         target = trainer.get("epsilon") if trainer.get("use") == "dp-gossip" else None
+        is_scheduled = config.get("training", {}).get("schedule") is not None
         return tuple(
             Attempt(
                 name=names[to_json("", form)],
@@ -114,6 +116,7 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
                 algorithm=_algorithm(form, releases[at], claims[at]),
                 retained_epsilon=_retained_epsilon(folder, at, form),
                 training_epsilon=target,
+                time_is_lower_bound=is_scheduled and _ignores_schedule(folder, at),
                 **details[at],
             )
             for _, at, form, request in found
@@ -138,6 +141,14 @@ def _details(
         "stated_requester": requester if stated is None else stated.get("peer"),
         "cost": Cost(**outcome["cost"]) if "cost" in outcome else None,
     }
+
+
+def _ignores_schedule(folder: RunFolder, at: str) -> bool:
+    """Return ``ignores_schedule`` for a stored attempt; True if its log was erased."""
+    if not folder.path(f"{at}/messages.jsonl").is_file():
+        return True
+    lines = folder.read_text(f"{at}/messages.jsonl").splitlines()
+    return ignores_schedule(from_json(line)["kind"] for line in lines)
 
 
 def _retained_epsilon(

@@ -49,6 +49,7 @@ from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
 )
 from dfl_unlearn.reporting.results.sweep_metrics_reader import NAME, CaseRows, read_rows
 from dfl_unlearn.reporting.results.sweep_table_export import write_tables
+from dfl_unlearn.unlearning.cost import LOWER_BOUND
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -409,12 +410,20 @@ class SweepView:
         import pandas as pd
 
         found = [
-            (case, a.name, a.request, a.claim, a.epsilon, a.retained_epsilon)
+            (
+                case,
+                a.name,
+                a.request,
+                a.claim,
+                a.epsilon,
+                a.retained_epsilon,
+                a.time_is_lower_bound,
+            )
             for case, attempts in self.attempts.items()
             for a in attempts
         ]
         texts = ["case", "protocol", "request", "claim"]
-        numbers = dict.fromkeys(("epsilon", "retained_epsilon"), "float64")
+        numbers = dict.fromkeys(("epsilon", "retained_epsilon", LOWER_BOUND), "float64")
         frame = pd.DataFrame(found, columns=[*texts, *numbers])
         return frame.astype(dict.fromkeys(texts, "str") | numbers)
 

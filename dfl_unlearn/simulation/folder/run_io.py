@@ -556,6 +556,7 @@ def read_applied_requests(
             pending={int(i): s for i, s in past.get("pending", {}).items()},
             attempt=str(past.get("attempt", "")),
             certificate=certificate(past),
+            departed=tuple(map(int, past.get("departed", ()))),
         )
         for past in manifest.get("carried_out", ())  # absent in older folders
     )
@@ -571,6 +572,8 @@ def applied_request_to_dict(past: CarriedOut) -> dict[str, Any]:
     }
     if past.pending:
         told["pending"] = {str(i): norm for i, norm in past.pending.items()}
+    if past.departed:
+        told["departed"] = list(past.departed)
     if past.attempt:
         told["attempt"] = past.attempt
     return told

@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import torch
 
 from dfl_unlearn._core.files.atomic_write import together
@@ -20,6 +21,11 @@ from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.failures.absent_owners import (
+    absent_from_start,
+    uncovered_peers,
+    without_models_of,
+)
 from dfl_unlearn.engine.personal_state import tensors_digest
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
@@ -71,21 +77,43 @@ def allowing_cached_references(occasion: str | None = None) -> Iterator[None]:
         _OCCASION.reset(token)
 
 
+def retrain_without(
+    run: TrainedRun,
+    data: PeerData,
+    absent: tuple[int, ...],
+    *,
+    seed_offset: int = 0,
+    execution: ExecutionConfig | None = None,
+) -> TrainedRun:
+    """Call ``retrain`` without a curve, as if ``absent`` had left before it began."""
+    if absent:
+        faults = absent_from_start(run.config.faults, absent)
+        run = replace(run, config=replace(run.config, faults=faults))
+        data = replace(data, dropped=np.isin(data.owner, absent) | ~data.keep)
+    retrained = retrain(
+        run, data, seed_offset=seed_offset, execution=execution, curve=False
+    )
+    if not absent:
+        return retrained
+    return replace(retrained, state=without_models_of(retrained.state, absent))
+
+
 def retrain_cached(
     run: TrainedRun,
     data: PeerData,
     *,
     seed_offset: int = 0,
     execution: ExecutionConfig | None = None,
+    absent: tuple[int, ...] = (),
 ) -> TrainedRun:
-    """Call ``retrain``, or load its result from the run's folder if cached.
+    """Call ``retrain_without``, or load its result from the run's folder if cached.
 
     A cache hit advances ``read_work_clock`` by the duration of the original retraining.
     """
-    key = None if seed_offset else _retraining_key(run, data)
+    key = None if seed_offset or absent else _retraining_key(run, data)
     if key is None or run.folder is None:
-        return retrain(
-            run, data, seed_offset=seed_offset, execution=execution, curve=False
+        return retrain_without(
+            run, data, absent, seed_offset=seed_offset, execution=execution
         )
     with untimed():
         found = _find_reference(run.folder, key, run, data)
@@ -110,9 +138,10 @@ def retrained_reference(
     """
     data = run.data.without(request)
     run = run.replaced(topology=run.network_after(request)).on_remaining_graph(request)
-    key = _retraining_key(run, data) if keep else None
+    absent = uncovered_peers(run, request)
+    key = _retraining_key(run, data) if keep and not absent else None
     if key is None or run.folder is None:
-        return retrain_cached(run, data, execution=execution)
+        return retrain_cached(run, data, execution=execution, absent=absent)
     folder = RunFolder(run.folder)
     with nullcontext() if index is None else index.locked(key):
         others = () if index is None else index.holders(key)

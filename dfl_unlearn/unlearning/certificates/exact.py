@@ -10,6 +10,7 @@ from dfl_unlearn.accounting.certificate import (
     certify,
 )
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 
@@ -67,6 +68,8 @@ def _repeated_training(run: TrainedRun, request: ForgetRequest) -> str:
     and the divisors of private training and of ``normalization="fixed"``. They also
     determine crops, flips, dropout masks, and how long an asynchronous step takes.
     """
+    if uncovered_peers(run, request):
+        return "the same training among the remaining peers, without the forget set"
     config = run.config
     as_if_never_stored = (
         config.local.batch_size is None

@@ -8,6 +8,7 @@ better trainers, and reuse nothing of the trained model.
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -60,6 +61,12 @@ from dfl_unlearn.unlearning.protocols.summed_steps.plan import (
     suits_summed_steps,
 )
 from dfl_unlearn.unlearning.protocols.summed_steps.solver import train_by_summed_steps
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    await_announcer,
+    membership_assumptions,
+    restrict_to_final_members,
+    with_present_peers,
+)
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
@@ -115,6 +122,8 @@ class FastRetrain(SupportAttributes):
     supports = ProtocolSupport(
         claim="exact",
         reads=frozenset({"samples"}),
+        serves_faults=True,
+        serves_absent_owner=True,
         serves_local_layers=False,
         serves_graphs=True,
         refits_preprocessing=True,
@@ -197,7 +206,11 @@ class FastRetrain(SupportAttributes):
         """Return the state in which every peer holds the newly fitted model."""
         peers = ProtocolContext(self, run, request, rng)
         protocol = resolved(self, run)
-        fit = protocol._fitting(run)(protocol, peers)
+        fitting = partial(protocol._fitting(run), protocol, peers)
+        if protocol.solver == "token" or not run.config.faults.unreliable:
+            fit = fitting()
+        else:
+            fit = _fit_with_present_peers(peers, fitting)
         return peers.outcome(certificate=_certificate(run, request, fit))
 
     def _fitting(self, run: TrainedRun) -> Callable[..., _Fit]:
@@ -220,6 +233,16 @@ class FastRetrain(SupportAttributes):
 
 def _is_strongly_convex(run: TrainedRun) -> bool:
     return run.model.convex and run.model.l2 > 0
+
+
+def _fit_with_present_peers(
+    peers: ProtocolContext, fitting: Callable[[], _Fit]
+) -> _Fit:
+    """Fit by sums under faults; then send the model, which a crash may have erased."""
+    method, assumptions = with_present_peers(peers, fitting, pads=False)
+    peers.broadcast(peers.root, peers.state.params[peers.root])
+    members = membership_assumptions(peers.run, peers.transport, padded=False)
+    return method, (*assumptions, *members)
 
 
 def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
@@ -271,7 +294,7 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
 def _fit_summed_steps(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Take the planned steps; all peers receive each one, so no model is sent."""
     run, request = peers.run, peers.request
-    plan = StepPlan.of(run, request.requester)
+    plan = StepPlan.of(run, peers.root)
     peers.adopt(train_by_summed_steps(peers, plan))
     if plan.over_budget:
         peers.notes.append(
@@ -289,6 +312,9 @@ def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     initial = NearInitialVariant(walk, run).initial.expand(run.topology.n, -1)
     untrained = replace(run, state=replace(run.state, params=initial, slots={}))
     route = plan_route(walk, untrained, request)
+    await_announcer(peers)
+    present = restrict_to_final_members(replace(untrained, record=None), request)
+    untrained = replace(untrained, data=present.data)
     claim = Claim.of(walk, untrained, request, route)
     noiseless = replace(claim, start=replace(claim.start, noise_std=0.0))
     peers.run = untrained

@@ -81,7 +81,11 @@ from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
 from dfl_unlearn.unlearning.requests.recovery_learning_rates import check_learning_rate
 from dfl_unlearn.unlearning.requests.requester_departure import without_departing_peer
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
-from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
+from dfl_unlearn.unlearning.support import (
+    ProtocolSupport,
+    SupportAttributes,
+    no_proof_for_faults,
+)
 
 
 @protocols.register("fine-tune")
@@ -128,7 +132,11 @@ class FineTune(SupportAttributes):
     learning_rate: float | Literal["restart", "last"] = "restart"
 
     supports = ProtocolSupport(
-        claim="certified", reads=TRAINS, serves_graphs=True, without_requester=True
+        claim="certified",
+        reads=TRAINS,
+        serves_graphs=True,
+        without_requester=True,
+        epsilon_is_optional=True,
     )
 
     def search_space(self, scale: SearchScale) -> SearchSpace:
@@ -153,6 +161,8 @@ class FineTune(SupportAttributes):
         check_trainer_resumable(config, "fine-tune")
         if self.epsilon is not None:
             check_is_dsgd(config, "epsilon: must be None")
+            if config.faults.unreliable:
+                raise no_proof_for_faults("fine-tune with an epsilon")
         rate, local = self.learning_rate, config.local
         check_learning_rate(rate, config)
         # The guarantee's reference, D-SGD's fixed point, depends on the learning rate.

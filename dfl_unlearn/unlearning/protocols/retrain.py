@@ -1,16 +1,23 @@
 """Retraining from scratch on the retain set: the reference for all other protocols."""
 
 from dataclasses import dataclass
+from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
+from dfl_unlearn.unlearning.chosen_options import (
+    AGAINST_ARCS,
+    check_earlier_steps,
+    chosen_earlier_steps,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import retrain_and_log
@@ -36,6 +43,7 @@ class Retrain(SupportAttributes):
             observer of both runs would see their difference without noise.
         seed_offset: Added to the run's seed if not ``coupled``; then >= 1. Private
             retraining also gets random streams of its own for every request.
+        earlier_steps: Steps of earlier releases; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, Retrain, simulate, unlearn
@@ -48,11 +56,13 @@ class Retrain(SupportAttributes):
 
     coupled: bool = True
     seed_offset: int = 0
+    earlier_steps: tuple[str, ...] = ()
 
     supports = ProtocolSupport(
         claim="exact",
         reads=frozenset({"rounds"}),
         serves_faults=True,
+        serves_absent_owner=True,
         serves_graphs=True,
         without_requester=True,
         refits_preprocessing=True,
@@ -61,6 +71,7 @@ class Retrain(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         validate.of_type(bool, coupled=self.coupled)
+        check_earlier_steps(self.earlier_steps, (AGAINST_ARCS,))
         validate.integer(
             seed_offset=self.seed_offset,
             at_least=0 if self.coupled else 1,
@@ -68,6 +79,10 @@ class Retrain(SupportAttributes):
             error=InvalidHyperparameterError,
             why="0 with coupled=True, at least 1 with coupled=False",
         )
+
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the steps of an earlier release."""
+        return chosen_earlier_steps(self.earlier_steps, (AGAINST_ARCS,), run)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return 0: the result does not depend on the forget set."""
@@ -89,9 +104,11 @@ class Retrain(SupportAttributes):
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after training without the forget set."""
         peers = ProtocolContext(self, run, request, rng)
-        data = announce_retraining(run, request, peers.transport).data.without(request)
+        data = announce_retraining(run, request, peers.transport)
         offset = self.seed_offset or int(run.config.private is not None)
-        retrained, gradients = retrain_and_log(peers.run, data, offset, peers.transport)
+        retrained, gradients = retrain_and_log(
+            peers.run, data, offset, peers.transport, uncovered_peers(run, request)
+        )
         peers.state = retrained.state
         peers.count(rounds=run.config.rounds, sample_gradients=gradients)
         return peers.outcome(

@@ -17,6 +17,7 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.events.backend import make_local_backend
 from dfl_unlearn.engine.failures.excluded_peers import FaultsWithExcludedPeers
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
@@ -24,17 +25,21 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.dsgd_assumptions import deviations_from_dsgd
 from dfl_unlearn.engine.trainers.interface import can_continue_training
+from dfl_unlearn.engine.training.loop import continue_under_faults
 from dfl_unlearn.engine.training.privacy_spending import (
     rng_after_request,
     spend_training_privacy_budget,
 )
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.simulation.simulator import continue_training, retrain
-from dfl_unlearn.simulation.training_cache.retrained_references import retrain_cached
+from dfl_unlearn.simulation.training_cache.retrained_references import (
+    retrain_cached,
+    retrain_without,
+)
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
 from dfl_unlearn.unlearning.requests.recovery_message_log import (
     log_cost_without_training,
+    on_network_clock,
     retain_set_engine_setup,
 )
 
@@ -63,7 +68,7 @@ def run_recovery_rounds(
     """
     rows = rows.to(run.state.params.dtype).clone()
     released = PeerState(params=rows, round=run.state.round)
-    if not isinstance(transport, FaultyTransport):
+    if not isinstance(transport, FaultyTransport) or transport.waits_for_all:
         return continue_training_and_log(
             run, data, released, rounds, transport, "recovery"
         )
@@ -100,26 +105,39 @@ def continue_training_and_log(
     transport: Transport,
     kind: str,
 ) -> tuple[PeerState, int]:
-    """Run ``continue_training`` without faults and log its messages."""
-    trained, _ = continue_training(run, data, state, rounds)
+    """Run ``continue_training`` with all peers, and log its messages."""
+    run = on_network_clock(run, state, transport)
     setup = retain_set_engine_setup(run, data)
+    draws = None
+    if isinstance(transport, FaultyTransport) and run.config.private is not None:
+        # Private rounds get random streams of their own, but no other faults.
+        plan, networks = transport.draws.plan, transport.draws.schedule
+        draws = FaultRealization.of(plan, networks, run.rng, since=transport.clock)
+    trained, _ = continue_under_faults(run, data, state, rounds, draws)
     return trained, log_cost_without_training(
         setup, state, rounds, transport, kind=kind
     )
 
 
 def retrain_and_log(
-    run: TrainedRun, data: PeerData, seed_offset: int, transport: Transport
+    run: TrainedRun,
+    data: PeerData,
+    seed_offset: int,
+    transport: Transport,
+    absent: tuple[int, ...] = (),
 ) -> tuple[TrainedRun, int]:
-    """Retrain from scratch under the original faults; also count the gradients."""
+    """Retrain from scratch under the original faults; also count the gradients.
+
+    The peers ``absent`` take no part in any round.
+    """
     # The noise is fresh, so every retained sample pays for all rounds again.
     config = run.config
     key = spend_training_privacy_budget(run.ledger, config.private, config.rounds)
     if key:  # no other attempt may draw this noise, whatever its seed_offset
         rng = RngTree(config.seed + seed_offset).child(key)
-        retrained = retrain(replace(run, rng=rng), data, curve=False)
+        retrained = retrain_without(replace(run, rng=rng), data, absent)
     else:
-        retrained = retrain_cached(run, data, seed_offset=seed_offset)
+        retrained = retrain_cached(run, data, seed_offset=seed_offset, absent=absent)
     gradients = sum(
         log_cost_without_training(
             retrained.during(stage).setup,

@@ -101,7 +101,7 @@ def carry_round(
 ) -> None:
     """Log one round of ``gossip_once`` from ``state``; None is the run's."""
     if after == "mix":
-        transport.exchange("model", run.state.params[0].nbytes)
+        transport.exchange_all("model", run.state.params[0].nbytes)
     else:
         setup = retain_set_engine_setup(run, data)
         log_cost_without_training(setup, state or run.state, 1, transport)

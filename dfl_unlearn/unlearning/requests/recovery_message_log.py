@@ -10,9 +10,11 @@ from numpy.typing import NDArray
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.events.scheduler import EventPlanner, SentMessage
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
-from dfl_unlearn.engine.messages.log import EventDrivenRounds
+from dfl_unlearn.engine.messages.log import EventDrivenRounds, Transfer
 from dfl_unlearn.engine.messages.simulated_time import (
+    TrainingClock,
     sample_gradients_in_rounds,
     sample_gradients_per_round,
 )
@@ -25,7 +27,11 @@ from dfl_unlearn.engine.rounds.least_squares_backend import (
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
-from dfl_unlearn.engine.trainers.interface import message_bytes, samples_clients
+from dfl_unlearn.engine.trainers.interface import (
+    message_bytes,
+    samples_clients,
+    trainer_mixing_topologies,
+)
 from dfl_unlearn.simulation.simulator import samples_per_round
 from dfl_unlearn.topology.graph import Topology
 
@@ -63,14 +69,23 @@ def log_cost_without_training(
         solving = round(float(work.sum()))
         log_closed_form_round(setup, transport)
         first, rounds = 1, rounds - 1
+    if isinstance(transport, FaultyTransport):
+        if state is not None:  # these rounds meet the faults of the present
+            draws = setup.draws or transport.draws
+            setup = replace(setup, ahead=transport.clock - first, draws=draws)
+        sent = len(transport.log.transfers)
+        for t in range(first + setup.ahead, first + setup.ahead + rounds):
+            transport.exchange(kind, payload, network=network(t), again=t)
+        transfers = tuple(transport.log.transfers[sent:])
+        timed = _timed_under_faults(
+            setup, range(first, first + rounds), each, transfers
+        )
+        transport.log.paced.append(timed)
+        return solving + round(float(timed.samples.sum()))
     for t in range(first, first + rounds):
         sampled = setup.participants(t)
         transport.work(each * sampled, np.arange(len(each)))
-        if isinstance(transport, FaultyTransport):
-            met = t if state is None else transport.clock
-            transport.exchange(kind, payload, network=network(met), again=met)
-        else:
-            transport.exchange(kind, payload, network=network(t), clients=sampled)
+        transport.exchange(kind, payload, network=network(t), clients=sampled)
     gradients = (
         sample_gradients_in_rounds(setup, range(first, first + rounds))
         if samples_clients(config.trainer)
@@ -79,6 +94,32 @@ def log_cost_without_training(
     if working is None:
         return solving + gradients
     return solving + int(np.rint(gradients * each.sum() / max(everyone.sum(), 1.0)))
+
+
+def _timed_under_faults(
+    setup: EngineSetup,
+    rounds: range,
+    each: NDArray[np.float64],
+    transfers: tuple[Transfer, ...],
+) -> EventDrivenRounds:
+    """Time rounds by training's clock; only a peer that works counts its gradients."""
+    networks = trainer_mixing_topologies(setup.config.trainer, setup.schedule)
+    draws = setup.draws or FaultRealization.of(setup.config.faults, networks, setup.rng)
+    clock = TrainingClock(replace(setup, draws=draws), rounds.start)
+    samples, seconds = np.zeros(len(each)), 0.0
+    for t in rounds:
+        samples += each * (draws.at(t + setup.ahead).works & setup.participants(t))
+        seconds = clock.after(t)
+    return EventDrivenRounds(transfers, samples, seconds)
+
+
+def on_network_clock(
+    run: TrainedRun, state: PeerState, transport: Transport
+) -> TrainedRun:
+    """Return the run in which the round after ``state`` meets the present faults."""
+    if not isinstance(transport, FaultyTransport):
+        return run
+    return replace(run, ahead=transport.clock - state.round)
 
 
 def retain_set_engine_setup(run: TrainedRun, data: PeerData) -> EngineSetup:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from dfl_unlearn._core import peer_names
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.failures.absent_owners import without_models_of
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import reset_trainer_state
@@ -46,6 +47,30 @@ def check_reference_peers(
             f"or have left, got a run without {list(reference.topology.left)}; pass "
             "reference=True, or leave_out(run, request)"
         )
+
+
+def restrict_to_remaining_peers(outcome: "Outcome") -> "Outcome":
+    """Drop the models of ``Outcome.departed``, and say that they are not covered."""
+    if not outcome.departed:
+        return outcome
+    topology, claim = outcome.topology, outcome.certificate
+    who = ", ".join(
+        peer_names.format_peer(topology.labels, i) for i in outcome.departed
+    )
+    covered = f"covers the {topology.n - len(outcome.departed)} remaining peers"
+    exposed = f"{who} left earlier, with models that no protocol can reach"
+    if claim is not None:
+        claim = replace(
+            claim,
+            notes=(*claim.notes, f"the guarantee {covered}, and not {who}"),
+            exposure=(*claim.exposure, exposed),
+        )
+    return replace(
+        outcome,
+        state=without_models_of(outcome.state, outcome.departed),
+        certificate=claim,
+        info={**outcome.info, "note_departure": f"The result {covered}: {exposed}."},
+    )
 
 
 def drop_departed_peers(outcome: "Outcome") -> "Outcome":

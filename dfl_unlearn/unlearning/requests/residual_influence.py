@@ -36,7 +36,7 @@ def mark_still_influenced_peers(outcome: Outcome) -> Outcome:
     progress = outcome.progress
     if progress is None:
         return outcome
-    missing = progress.missing
+    missing = [peer for peer in progress.missing if peer not in outcome.departed]
     residual = residual_influence(outcome.run, outcome.request, missing, progress.end)
     pending = tuple(i for i in missing if residual[i][0] != 0)
     notes = (f"request in a network with faults: {progress.text()}", *outcome.notes)

@@ -55,7 +55,7 @@ def gap_and_cost_section(view: ResultsView) -> Html:
                 text_formatting.format_number(cost.computing_peers, ""),
                 f"{cost.rounds:,}",
                 f"{cost.wall_seconds:.2f}",
-                f"{cost.simulated_seconds:.2f}",
+                "≥ " * outcome.time_is_lower_bound + f"{cost.simulated_seconds:.2f}",
             )
         )
     head = (

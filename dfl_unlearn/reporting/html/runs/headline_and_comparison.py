@@ -23,6 +23,7 @@ from dfl_unlearn.reporting.results.protocol_comparison import (
     comparison_tables,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
+from dfl_unlearn.unlearning.cost import LOWER_BOUND_REASON
 
 
 class RenderedExample(NamedTuple):
@@ -185,6 +186,8 @@ def _departure_notes(view: ResultsView, table: ComparisonTable) -> list[str]:
 
 def _legend(table: ComparisonTable) -> Html:
     terms = [(column.title, column.meaning) for column in (*table.columns, *COSTS)]
+    if any(row.time_is_lower_bound for row in table.rows):
+        terms.append(("≥", f"a lower bound on a protocol's time: {LOWER_BOUND_REASON}"))
     terms += row_legend(table.displayed_rows).items()
     if any(row.claim in CLAIMED for row in table.rows):
         claim = (

@@ -64,6 +64,8 @@ def build_explorer(sweep: SweepLines) -> Explorer | None:
     for k, kind in enumerate(kept):
         if traced := mode_words(line.influence_mode for line in kinds[kind]):
             names[k] += f", {traced}"
+        if sweep.bound_remark(kind[0], (line.group for line in kinds[kind])):
+            names[k] += ", partly lower bounds"
     data = _explorer_data(sweep, {kind: kinds[kind] for kind in kept}, names)
     start = next((k for k, kind in enumerate(kept) if kind[0] == "test-accuracy"), 0)
     figure = Chart(

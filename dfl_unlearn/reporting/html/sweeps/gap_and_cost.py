@@ -96,7 +96,10 @@ def _gap_vs_cost_plot(
                 "type": "scatter",
                 "mode": "markers",
                 "panel": panels.index(panel),
-                "name": wrap_legend_name(label_with_status(protocol, status)),
+                "name": wrap_legend_name(
+                    label_with_status(protocol, status)
+                    + sweep.bound_remark(metric, groups)
+                ),
                 "x": [round_for_chart(costs[group] or least) for group in groups],
                 "y": [
                     round_for_chart(max(sweep.retraining_gaps[group][0], LEAST_GAP))

@@ -201,7 +201,9 @@ def _summary_row(sweep: SweepLines, line: SummaryLine, requests: bool) -> list[o
         protocol,
         line.claim.words,
         *([request] if requests else []),
-        line.metric + f" ({line.influence_mode})" * bool(line.influence_mode),
+        line.metric
+        + f" ({line.influence_mode})" * bool(line.influence_mode)
+        + sweep.bound_remark(line.metric, [line.group]),
         line.set,
         *(_format_mean(line, line.worlds.get(world)) for world in WORLDS),
         "-" if after is None else format_table_number(after.spread, line.unit),

@@ -8,11 +8,11 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.markers import CARETRIGHTBASE
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import format_bytes, format_count
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.evaluation.training_scores import TRAINING
 from dfl_unlearn.reporting.plots._style import GREY, INK, TWO_COLUMNS, log_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.facets import setting_panels
@@ -34,7 +34,11 @@ from dfl_unlearn.reporting.plots.paper.text_wrapping import (
     wrapped_row_labels,
 )
 from dfl_unlearn.reporting.plots.recovery import draw_recovery
-from dfl_unlearn.reporting.results.benchmark_table import BenchmarkTable, Block
+from dfl_unlearn.reporting.results.benchmark_table import (
+    BenchmarkTable,
+    Block,
+    side_by_side,
+)
 from dfl_unlearn.reporting.results.comparison_rows import Column, Row
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
     format_seeds,
@@ -50,6 +54,7 @@ from dfl_unlearn.reporting.results.figure_data.sweep_filters import Where
 from dfl_unlearn.reporting.results.influence_notes import joined_modes, short_mode_words
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
+from dfl_unlearn.unlearning.cost import TIME
 
 # By how much each says about a method; a figure shows as many as fit.
 _USUAL = ("test-", "attack-success", "forget-", "cost-gradient", "mia-")
@@ -85,10 +90,8 @@ def sweep_comparison(
     """
     table = BenchmarkTable.of(view)
     blocks = selected_blocks(table, where)
-    if blocks and all(row.method == TRAINING for b in blocks for row in b.rows):
-        # Without protocols, the settings are what is compared.
-        trainings = tuple(replace(b.rows[0], method=b.title) for b in blocks)
-        blocks = [replace(blocks[0], title="", rows=trainings)]
+    blocks = side_by_side(blocks)
+    if blocks and blocks[0].rows[0].is_setting:
         table = replace(table, blocks=tuple(blocks))
         metrics = metrics or [column.metric for column in table.columns]
     if not blocks or not table.columns:
@@ -180,9 +183,10 @@ def _select_columns(
 
 
 def _axis_label(column: Column, mode: str) -> str:
+    unit = " (%)" if column.unit == "fraction" else ""
+    unit += " (simulated s)" * (column.metric == TIME)
     traced = f", {short_mode_words(mode)}" * (column.metric in INFLUENCE_METRICS)
-    percent = " (%)" if column.unit == "fraction" else ""
-    return escape_without_truncating(column.title + percent + traced)
+    return escape_without_truncating(column.title + unit + traced)
 
 
 def _draw_panel(
@@ -210,7 +214,8 @@ def _draw_panel(
         if not math.isfinite(mean) or (log and mean <= 0):
             _write_note(axes, y, row.text(column))
             continue
-        mark = method_marker(styles[row.method], row.claim)
+        style = MethodStyle(INK, "circle") if row.is_setting else styles[row.method]
+        mark = method_marker(style, row.claim)
         if (std := row.cells[column.metric].std) and math.isfinite(std):
             low, high = mean - std, mean + std
             if column.unit == "fraction":
@@ -219,6 +224,9 @@ def _draw_panel(
                 y, max(low, mean / 10) if log else low, high, mark["color"], lw=1
             )
         axes.plot(mean, y, linestyle="", zorder=3, **mark)
+        if row.is_lower_bound(column):
+            bound: Any = {"marker": CARETRIGHTBASE, "ms": 8, "color": GREY, "ls": ""}
+            (keys["bound"],) = axes.plot(mean, y, label="lower bound", **bound)
     axes.margins(x=0.12)
     count = format_bytes if column.unit == "bytes" else format_count
     if log:

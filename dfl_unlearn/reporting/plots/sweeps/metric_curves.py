@@ -151,6 +151,8 @@ def _draw_lines(axes: Axes, panel: AxisCurves, sweep: SweepLines) -> list[Line2D
             keys.append(draw_levels(axes, line, style))
         claim = min(line.claims, key=("", *CLAIMS).index)
         label = label_with_guarantee(line.name, claim)
+        groups = (point.group for point in line.lines)
+        label += sweep.bound_remark(line.lines[0].metric, groups)
         keys[-1].set_label(escape_without_truncating(label))
     if again := panel.retrained:
         look: Any = {"color": INK, "linewidth": 1, "linestyle": (0, (5, 2))}

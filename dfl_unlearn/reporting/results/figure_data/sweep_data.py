@@ -48,6 +48,7 @@ from dfl_unlearn.reporting.results.sweep_labels_and_certificates import (
 )
 from dfl_unlearn.reporting.results.sweep_view import Attempt, Case, SweepView
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
+from dfl_unlearn.unlearning.cost import TIME
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -366,6 +367,12 @@ class SweepLines:
                 unit, after = COLUMNS[metric].unit, SeedStatistics.of(known)
                 lines.append(replace(blank, unit=unit, worlds={"after": after}))
         return lines
+
+    def bound_remark(self, metric: str, groups: Iterable[Group]) -> str:
+        """Return a suffix for a label if any of these values is only a lower bound."""
+        attempts = (a for group in groups for a in self.attempts.get(group, ()))
+        is_bound = metric == TIME and any(a.time_is_lower_bound for a in attempts)
+        return ", lower bound" * is_bound
 
     def influence_notes(self, lines: Sequence[SummaryLine]) -> list[str]:
         """Return the caveats on lines of influence: mixed modes and missing seeds."""

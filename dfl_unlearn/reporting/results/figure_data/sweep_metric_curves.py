@@ -139,6 +139,7 @@ def heat_map_grids_by_protocol(
                 "axes: must leave one value per cell, got several, which differ in "
                 f"{', '.join(varied)}; fix them with where={{{varied[0]!r}: ...}}"
             )
+        name += sweep.bound_remark(metric, (line.group for line in part))
         grid = grids[name] = np.full((len(up.values), len(across.values)), np.nan)
         for (x, y), (line,) in _group_by(part, axes).items():
             if value := line.worlds.get(world):

@@ -120,6 +120,7 @@ class RequesterVariant:
                 part for each in (owners, others) for part in getattr(each, "needs", ())
             ),
             claim=getattr(owners, "claim", None),
+            epsilon_is_optional=True,  # among several peers, it is heuristic
             serves_local_layers=False,
         )
 

@@ -45,13 +45,15 @@ from dfl_unlearn.unlearning.protocols.at_peer.rewind_certificate import (
 from dfl_unlearn.unlearning.recovery_curve import recovery_by_round
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
+    retrain_and_log,
 )
 from dfl_unlearn.unlearning.requests.recovery_message_log import (
     log_cost_without_training,
+    on_network_clock,
     retain_set_engine_setup,
 )
 from dfl_unlearn.unlearning.single_model.interface import methods
-from dfl_unlearn.unlearning.support import ProtocolSupport
+from dfl_unlearn.unlearning.support import ProtocolSupport, no_proof_for_faults
 
 START, ROUND = "network-start", "network-round"
 """Personal tensors: the checkpoint for later requests, ``(P,)``, and its round."""
@@ -106,6 +108,8 @@ class RewindNetworkVariant(RequesterVariant):
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training that cannot be resumed from an earlier round."""
         check_trainer_resumable(config, "reentry='rewind_network'")
+        if config.faults.unreliable and _method_if_noisy(self.protocol) is not None:
+            raise no_proof_for_faults("r2d with noise")
         if why := deviations_from_dsgd(config).get("steps"):
             raise UnsupportedRequestError(
                 f"reentry: must not be 'rewind_network' for a run trained with {why}; "
@@ -258,10 +262,19 @@ def _retrain_from_checkpoint(
     peers: ProtocolContext, rounds: int, stays: NDArray[np.bool_]
 ) -> None:
     """Train again, while the peers in ``stays`` keep their models."""
+    if peers.run.config.faults.unreliable and not (peers.state.round or stays.any()):
+        # Its certificate names the run's own training, with the same faults.
+        retrained, gradients = retrain_and_log(
+            peers.run, peers.retain, 0, peers.transport
+        )
+        peers.state = retrained.state
+        peers.count(rounds=rounds, sample_gradients=gradients)
+        return
     if not stays.any():
         peers.train(rounds, "last")
         return
-    run, data, begun = peers.run, peers.retain, peers.state
+    data, begun = peers.retain, peers.state
+    run = on_network_clock(peers.run, begun, peers.transport)
     setup = retain_set_engine_setup(run, data)
     gradients = log_cost_without_training(
         setup, begun, rounds, peers.transport, working=~stays

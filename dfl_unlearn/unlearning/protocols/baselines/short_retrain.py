@@ -7,6 +7,7 @@ from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
@@ -15,6 +16,10 @@ from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import retrain_and_log
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    announce_retraining,
+    membership_assumptions,
+)
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import SupportAttributes
 
@@ -44,7 +49,7 @@ class ShortRetrain(SupportAttributes):
     rounds: int | None = None
     learning_rate: float | None = None
 
-    supports = replace(Retrain.supports, serves_faults=False, serves_graphs=False)
+    supports = replace(Retrain.supports, serves_graphs=False)
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
@@ -79,7 +84,12 @@ class ShortRetrain(SupportAttributes):
         peers = ProtocolContext(self, run, request, rng)
         config = self._shortened(run.config)
         short = replace(peers.run, config=config, joins=(), folder=None)
-        retrained, gradients = retrain_and_log(short, peers.retain, 0, peers.transport)
+        transport = peers.transport
+        absent: tuple[int, ...] = ()
+        data = announce_retraining(run, request, transport)
+        if isinstance(transport, FaultyTransport):
+            absent = tuple(transport.departure_rounds())
+        retrained, gradients = retrain_and_log(short, data, 0, transport, absent)
         # Further training continues at the end of the run's own schedule.
         peers.state = replace(retrained.state, round=run.state.round, slots={})
         peers.count(rounds=config.rounds, sample_gradients=gradients)
@@ -93,7 +103,11 @@ class ShortRetrain(SupportAttributes):
             run,
             request,
             method="short-retrain",
-            assumptions=(retain_only, *peers.run.conditions(request, steps=False)),
+            assumptions=(
+                retain_only,
+                *peers.run.conditions(request, steps=False),
+                *membership_assumptions(run, transport),
+            ),
             reference="the same short training without the forget set",
             notes=(
                 "the indices of the forgotten samples and the number of samples at "

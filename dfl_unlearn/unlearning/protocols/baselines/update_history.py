@@ -124,6 +124,11 @@ def check_config_replayable(
         raise UnsupportedRequestError(
             f"device: must be 'cpu' for {name}, which {why}, got {config.device!r}"
         )
+    if config.faults.unreliable:
+        raise UnsupportedRequestError(
+            f"protocol: must support a network with faults, got {name}, which {why} as "
+            "if every message had arrived; use retrain"
+        )
     for gap, deviation in deviations_from_dsgd(config).items():
         if gap not in _harmless(config):
             raise UnsupportedRequestError(

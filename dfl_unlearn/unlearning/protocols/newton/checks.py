@@ -27,6 +27,9 @@ from dfl_unlearn.unlearning.protocols.newton.variant_base_class import NewtonVar
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import (
     check_trainer_resumable,
 )
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    check_works_without_owner,
+)
 
 
 def check_training_config(protocol: NewtonFields, config: SimulationConfig) -> None:
@@ -46,6 +49,11 @@ def check_run_request_and_budget(
     protocol = variant.protocol
     check_multiple_peers(run.topology, variant.method)
     check_training_config(protocol, run.config)
+    reading = {
+        "curvature": protocol.alone or protocol.curvature == "local",
+        "assume_stationary": protocol.assume_stationary,
+    }
+    check_works_without_owner(run, request, reading)
     if protocol.noise_mode == "secure":
         reject_secure_after_seeded(run, request)
     if protocol.calibration == "oracle_residual" and not variant.measures(run):
@@ -88,8 +96,7 @@ def _check_fault_tolerance(protocol: NewtonFields, config: SimulationConfig) -> 
         if is_wrong:
             raise UnsupportedRequestError(
                 f"{name}: must be {works!r} in a network with faults, got "
-                f"{getattr(protocol, name)!r}; set {name}={works!r}, or use rr-du or "
-                "retrain"
+                f"{getattr(protocol, name)!r}; set {name}={works!r}, or use retrain"
             )
 
 

@@ -57,9 +57,7 @@ def diagnostics(
         )
     run = peers.run
     if not (run.model.convex or variant.protocol.convex_head):
-        slow = (
-            run.config.private or run.config.faults.unreliable or run.topology.directed
-        )
+        slow = run.config.private or run.topology.directed
         info["note_exact"] = (
             "On a neural network, newton-fisher is heuristic; "
             f"{'retrain' if slow or run.topology.n < 2 else 'fast-retrain'} is exact."

@@ -36,7 +36,7 @@ Curvature = Literal[
     "linearized_gossip",
 ]
 
-EARLIER_STEPS = ("reserve_rounding", "subsample_from_10000")
+EARLIER_STEPS = ("reserve_rounding", "subsample_from_10000", "against_arcs")
 DIAGONALS = ("diag_fisher", "empirical_fisher")
 """Curvatures that can be made sparse."""
 

@@ -34,6 +34,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.failures.absent_owners import lacks_owner
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.curvature.block_fisher import (
@@ -121,7 +122,7 @@ class MeanModelVariant(NewtonVariant):
     def common_start(self, peers: ProtocolContext) -> Tensor:
         """Return the starting point of the steps, ``(P,)`` float64."""
         mean = self.starting_models(peers.run).mean(0)
-        peers.transport.all_reduce("mean model", mean.nbytes, peers.request.requester)
+        peers.transport.all_reduce("mean model", mean.nbytes, peers.root)
         return mean
 
     def aligned_models(self, peers: ProtocolContext) -> Tensor:
@@ -136,6 +137,8 @@ class MeanModelVariant(NewtonVariant):
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return the bound after one step that is solved exactly."""
+        if lacks_owner(run, request):
+            return infinite_bound("without the samples of an owner that is gone")
         if request.about_graph:
             return infinite_bound("for a request that changes the neighbours' inputs")
         theta = self.starting_models(run).mean(0)

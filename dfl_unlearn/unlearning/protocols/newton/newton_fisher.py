@@ -123,6 +123,7 @@ class NewtonFisher(NewtonFields, SupportAttributes):
             needs=frozenset({"training_residual"} if self.alone else ()),
             claim="certified",
             serves_faults=True,
+            serves_absent_owner=True,
             serves_local_layers=False,
             refuses_statistics=SECOND_ORDER,
             noised_only=self.views,

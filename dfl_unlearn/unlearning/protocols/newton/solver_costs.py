@@ -32,7 +32,7 @@ class SolverCosts:
         work = float(gradients), float(hvps)
         self.calls.append(["all_reduce", kind, int(floats), *work, number_bytes])
         self.peers.compute(gradients, hvps=hvps)
-        root = self.peers.request.requester
+        root = self.peers.root
         self.peers.transport.all_reduce(kind, number_bytes * floats, root)
 
     def compute(self, gradients: float) -> None:
@@ -43,7 +43,7 @@ class SolverCosts:
     def compute_at_requester(self, gradients: float, hvps: float) -> None:
         """Count the requester's per-sample gradients and Hessian-vector products."""
         self.calls.append(["compute_at_requester", float(gradients), float(hvps)])
-        root = self.peers.request.requester
+        root = self.peers.root
         self.peers.compute({root: gradients}, hvps={root: hvps})
 
     def iterations(self, count: int) -> None:

@@ -180,7 +180,7 @@ class NewtonVariant(ABC):
         self, peers: ProtocolContext, correction: Correction, noised: Tensor
     ) -> Tensor:
         """Broadcast the release; return every peer's model, ``(N, P)`` float64."""
-        source, how = peers.request.requester, self.protocol.dissemination
+        source, how = peers.root, self.protocol.dissemination
         nbytes = len(noised) * (self.number_bytes or peers.run.config.item_size)
         return peers.broadcast(source, noised, self.sent, how=how, nbytes=nbytes)
 

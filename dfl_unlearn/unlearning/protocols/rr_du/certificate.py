@@ -45,6 +45,7 @@ from dfl_unlearn.accounting.rdp import (
     rdp_to_epsilon,
 )
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.failures.absent_owners import retain_set
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
@@ -107,7 +108,7 @@ class Claim:
         cls, protocol: RrDuFields, run: TrainedRun, request: ForgetRequest, route: Route
     ) -> "Claim":
         """Plan a walk's guarantee before anything is spent or sent."""
-        retain = run.data.without(request)
+        retain = retain_set(run, request)
         scale = peer_objective_weights(retain, run.config.peer_weighting)
         source = route.source
         stored = int(run.data.retained[source])

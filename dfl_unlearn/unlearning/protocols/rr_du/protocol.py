@@ -75,6 +75,9 @@ from dfl_unlearn.unlearning.protocols.rr_du.variants import (
     uses_public_ball,
 )
 from dfl_unlearn.unlearning.requests.delivery_progress import progress_under_faults
+from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    check_works_without_owner,
+)
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 
@@ -112,6 +115,7 @@ class RrDu(RrDuFields, SupportAttributes):
             needs=frozenset({"training_residual"}),
             claim="certified",
             serves_faults=True,
+            serves_absent_owner=True,
             serves_local_layers=False,
             after_any_steps=uses_public_ball(self) and self.alignment != "lightweight",
             noised_only=noised and self.certify == "retrain",
@@ -168,6 +172,16 @@ class RrDu(RrDuFields, SupportAttributes):
                 "dissemination: must be 'tree', 'flood' or 'push' in a network with "
                 "faults, got 'gossip_average'; set dissemination='tree'"
             )
+        variant = choose_variant(resolved(self, run), run)
+        reading = {
+            "alignment": self.alignment != "exact",
+            "calibration": self.calibration != "derived",
+            "certify": self.certify != "retrain",
+            "residual_cap": self.residual_cap is not None,
+            "release_noise_std": self.release_noise_std == 0,
+            "public_radius": variant.ball is None,
+        }
+        check_works_without_owner(run, request, reading)
         if self.noise_mode == "secure":
             reject_secure_after_seeded(run, request)
         if self.alignment == "lightweight" and len(request.peers) > 1:

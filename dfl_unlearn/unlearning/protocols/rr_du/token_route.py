@@ -116,6 +116,7 @@ class Route:
         if self.faulty is not None:
             assert isinstance(transport, FaultyTransport)
             sends = deque(self.faulty.sends)
+            transport.log.waited_rounds += self.faulty.waited_since(transport.clock)
             for t, hop in enumerate(self.faulty.hops):
                 while sends and sends[0].round < hop.round:
                     transport.log_planned_sends(

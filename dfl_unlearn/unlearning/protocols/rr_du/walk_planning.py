@@ -4,7 +4,7 @@ from typing import Any
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
+from dfl_unlearn.engine.failures.absent_owners import announcer
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.graph import Topology
@@ -32,6 +32,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_hyperparameters import (
     has_own_steps,
 )
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
+    await_announcer,
     next_round_with_requester,
     restrict_to_final_members,
 )
@@ -127,7 +128,7 @@ def _is_default_walk(protocol: RrDuFields, schedule: WalkSchedule) -> bool:
 def _laps(run: TrainedRun, request: ForgetRequest, schedule: WalkSchedule) -> Route:
     return sample_laps(
         run,
-        request.requester,
+        announcer(run, request),
         hops=schedule.for_laps(run, request).hops,
         request_id=request.request_id,
         clock=next_round_with_requester(run, request),
@@ -140,16 +141,15 @@ def _random_walk(
     n = len(run.topology.members)
     complete = len(run.topology.edges) == n * (n - 1) // 2
     auto: Walk = "uniform" if complete else "mh"
+    source = announcer(run, request)
     route = sample_token_route(
         run.topology,
-        request.requester,
+        source,
         restart=protocol.restart_probability or 1 / n,
         hops=hops,
         walk=auto if protocol.walk == "auto" else protocol.walk,
         lazy=protocol.lazy,
-        natural_visit=_effective_natural_visit(
-            protocol, run.topology, request.requester
-        ),
+        natural_visit=_effective_natural_visit(protocol, run.topology, source),
         importance=protocol.visit_correction == "importance"
         or (protocol.visit_correction == "auto" and not complete),
         max_weight=protocol.max_visit_weight,
@@ -167,10 +167,8 @@ def prepare_token(protocol: RrDuFields, peers: ProtocolContext) -> Token:
     run, request = peers.run, peers.request
     protocol = resolved(protocol, run)
     route = plan_route(protocol, run, request)
-    if isinstance(peers.transport, FaultyTransport):
-        peers.transport.clock = next_round_with_requester(run, request)
-    peers.transport.mark("received")
-    peers.run = restrict_to_final_members(run)
+    await_announcer(peers)
+    peers.run = restrict_to_final_members(run, request)
     claim = Claim.of(protocol, peers.run, request, route)
     if isinstance(claim.variant, VerifiedBoundVariant) and claim.variant.measures(run):
         peers.compute({i: int(peers.run.data.retained[i]) for i in request.peers})
@@ -184,4 +182,4 @@ def plan_guarantee(
     """Return the releases and the guarantee of the planned walk."""
     protocol = resolved(protocol, run)
     route = plan_route(protocol, run, request)
-    return Claim.of(protocol, restrict_to_final_members(run), request, route)
+    return Claim.of(protocol, restrict_to_final_members(run, request), request, route)

@@ -22,7 +22,7 @@ known when the noise is calibrated.
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 import numpy as np
 from scipy.sparse import csr_array
@@ -95,6 +95,14 @@ class FaultyWalk:
         """Hops whose model is later resumed from or broadcast."""
         again = {h.parent for k, h in enumerate(self.hops) if h.parent != k - 1}
         return frozenset(again | {self.last})
+
+    def waited_since(self, start: int) -> int:
+        """Count the rounds in which the token neither moved nor chose to stay."""
+        messages = accumulate(not send.copy for send in self.sends)
+        numbered = zip(messages, self.sends, strict=True)
+        moves = len({number for number, send in numbered if send.arrived >= 0})
+        stays = sum(not hop.messages for hop in self.hops[1:])
+        return max(0, self.end - start - moves - stays)
 
     @property
     def generations(self) -> int:

@@ -26,7 +26,7 @@ _DECAY = 0.7  # the last share of the steps, in which their size falls to 0
 def train_by_summed_steps(peers: ProtocolContext, plan: StepPlan) -> Tensor:
     """Return the model that every peer has after the steps, shape ``(P,)``."""
     run, request, local = peers.run, peers.request, peers.gradients()
-    model, root = run.untrained_model, request.requester
+    model, root = run.untrained_model, peers.root
     # Every peer derives the initial parameters and the batches from the seed.
     params = initial_params(model, 0, run.config, run.rng).to(local.device, copy=True)
     draws = peers.rng.numpy("method", request=request.request_id)
@@ -35,7 +35,7 @@ def train_by_summed_steps(peers: ProtocolContext, plan: StepPlan) -> Tensor:
     retained = np.flatnonzero(weights)
     ends = weights[retained].cumsum() / weights.sum()
     rule, algebra = OrthogonalSteps(model, params), step_work(model)
-    peers.transport.broadcast(root, "request", 0, "tree")
+    peers.transport.announce(root)
     for step in counted(range(plan.steps), "summed steps", "steps"):
         # 1. One sample from each of B strata of equal weight in the retain objective.
         # Golden-ratio shifts cover a stratum evenly, so samples repeat equally often.
