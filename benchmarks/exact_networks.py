@@ -1,32 +1,31 @@
-"""Costs of protocols on neural networks, in percent of those of ``retrain``.
+"""Score and costs of default ``fast-retrain`` on twelve networks, against ``retrain``.
 
-Thirty-two non-IID peers train with the defaults, and one withdraws its data. CPU time
-covers the whole ``unlearn`` call in one thread. Figures are medians of three seeds.
-Needs ``DFL_UNLEARN_DATA``.
+Non-IID peers train, and one withdraws its data. Training's learning rate is doubled or
+halved while that improves ``retrain`` on a seed of its own. Figures are medians of
+three other seeds, and costs in percent of ``retrain``'s. Needs ``DFL_UNLEARN_DATA``.
 
-    python benchmarks/exact_networks.py                # all settings, half an hour
-    python benchmarks/exact_networks.py graph server
-    python benchmarks/exact_networks.py server --factors 0.5 1 2 4 8 16
-
-With ``--factors``, training takes that multiple of its learning rate with which
-``retrain`` is most accurate on another seed.
+    python benchmarks/exact_networks.py                # all tasks, half an hour
+    python benchmarks/exact_networks.py LSTM table
 """
 
 import argparse
+import math
 import os
 import time
-from dataclasses import dataclass, field, replace
-from pathlib import Path
+from dataclasses import replace
+from functools import cache
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+import numpy as np
 import pandas as pd
+import torch
+from users_models import TASKS
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import NumericalError
 
-PEERS, SEEDS = 32, (61, 62, 63)
-TUNING_SEED = 60
+TUNING_SEED, SEEDS = 70, (71, 72, 73)
 COSTS = {
     "gradients": "gradient_evaluations",
     "bytes": "payload_bytes",
@@ -34,94 +33,86 @@ COSTS = {
 }
 
 
-@dataclass(frozen=True)
-class Setting:
-    data: str = "mnist"
-    model: str = "mlp"
-    topology: str = "random-regular"
-    local: dict = field(default_factory=dict)
-    others: tuple = ()
-    factor: float = 1.0
-
-
-LINEAR_DECAY = tuple((t, 1 - t / 300) for t in range(10, 300, 10))
-SETTINGS = {
-    "graph": Setting(others=("rr-du", "fed-osd")),
-    "server": Setting(topology="server"),
-    "ring": Setting(topology="ring"),
-    "tuned": Setting(local={"learning_rate": 0.4, "lr_steps": LINEAR_DECAY}),
-    "fashion-mnist": Setting("fashion-mnist", "small-cnn"),
-    "cifar10": Setting("cifar10", "small-cnn"),
-}
-
-
-def trained(setting, seed):
-    name, options = setting.data, {}
-    if name == "fashion-mnist":
-        file = Path(os.environ["DFL_UNLEARN_DATA"], name, "fashion_12k.npz")
-        name, options = "arrays", {"file": file}
-    if name == "cifar10":
-        options = {"rows": 24_000, "test_rows": 2_000}
-    data = dfl.PeerData.load(
-        name, PEERS, "dirichlet", seed, dataset_options=options, alpha=0.5
+def peer_data(task, peers, seed):
+    """Split each class, or each fifth of a regression's targets, by Dirichlet(0.5)."""
+    inputs, labels = task.samples()
+    x, y = inputs[: -task.test], labels[: -task.test]
+    groups = 5 * y.argsort().argsort() // len(y) if y.is_floating_point() else y
+    draws, owners = np.random.default_rng(seed), np.empty(len(y), int)
+    for group in groups.unique():
+        rows = np.flatnonzero(groups == group)
+        owners[rows] = draws.choice(peers, len(rows), p=draws.dirichlet([0.5] * peers))
+    owners[: 8 * peers] = np.arange(8 * peers) % peers  # no peer is empty
+    parts = [(x[owners == i], y[owners == i]) for i in range(peers)]
+    return dfl.PeerData.from_tensors(
+        parts, test=(inputs[-task.test :], labels[-task.test :])
     )
-    topology = setting.topology
-    if topology == "random-regular":
-        topology = dfl.load_topology(topology, n=PEERS, degree=4, seed=seed)
-    config = dfl.converging(data, setting.model, seed=seed)
-    local = replace(config.local, **setting.local)
-    local = replace(local, learning_rate=setting.factor * local.learning_rate)
-    config = replace(config, local=local, evaluate_every=0, evaluate_rows=100)
-    # Neither kind of retraining reads the trained models, so one round stands for them.
-    rounds = config.rounds if setting.others else 1
-    run = dfl.simulate(topology, data, setting.model, replace(config, rounds=rounds))
-    return run.replaced(config=config)
 
 
-def accuracy_of(outcome):
-    return dfl.evaluate(outcome, "test-accuracy", "after").rows[0]["value"]
+def planned(task, rate, seed):
+    """Return a run with the task's settings, of which one round was trained.
+
+    Neither kind of retraining reads the trained models.
+    """
+    torch.manual_seed(seed)
+    model = task.module()
+    if task.loss is not None:
+        model = dfl.FlatModel.from_module(model, task.loss)
+    topology, work = dfl.load_topology("server", n=10), {"epochs": 1}
+    if not task.server:
+        topology = dfl.load_topology("random-regular", n=16, degree=4, seed=seed)
+        work = {"steps": 2}
+    local = dfl.LocalSteps(
+        learning_rate=rate, lr_schedule="cosine", **work, **task.local
+    )
+    config = dfl.SimulationConfig(
+        rounds=1, local=local, seed=seed, evaluate_every=0, evaluate_rows=100
+    )
+    run = dfl.simulate(topology, peer_data(task, topology.n, seed), model, config)
+    return run.replaced(config=replace(config, rounds=task.rounds))
 
 
-def measure(setting, seed):
-    run, rows = trained(setting, seed), {}
-    request = dfl.ForgetRequest.whole_peer(seed % PEERS)
-    for name in ("retrain", "fast-retrain", *setting.others):
-        began = time.process_time()
-        outcome = dfl.unlearn(run, request, name)
-        seconds = time.process_time() - began
-        costs = {title: getattr(outcome.cost, key) for title, key in COSTS.items()}
-        rows[name] = costs | {"CPU time": seconds, "accuracy": accuracy_of(outcome)}
-    table = pd.DataFrame(rows).T
-    table[[*COSTS, "CPU time"]] /= table.loc["retrain"].drop("accuracy")
-    return 100 * table
+def measure(run, protocol):
+    began = time.process_time()
+    outcome = dfl.unlearn(run, dfl.ForgetRequest.whole_peer(3), protocol)
+    row = {"CPU time": time.process_time() - began}
+    row |= {title: getattr(outcome.cost, name) for title, name in COSTS.items()}
+    score = dfl.evaluate(outcome, f"test-{run.score}", "after").rows[0]["value"]
+    row["score"] = 100 * score if run.score == "accuracy" else -math.sqrt(score)
+    return pd.Series(row)
 
 
-def tuned(setting, factors):
-    accuracies = {}
-    for factor in factors:
+def tuned_rate(task):
+    @cache
+    def score(rate):
         try:
-            run = trained(replace(setting, factor=factor, others=()), TUNING_SEED)
-            outcome = dfl.unlearn(run, dfl.ForgetRequest.whole_peer(0), "retrain")
+            return measure(planned(task, rate, TUNING_SEED), "retrain")["score"]
         except NumericalError:
-            continue
-        accuracies[factor] = accuracy_of(outcome)
-        rate = run.config.local.learning_rate
-        print(f"learning rate {rate:g}: {accuracies[factor]:.1%}", flush=True)
-    return replace(setting, factor=max(accuracies, key=accuracies.get))
+            return -math.inf
+
+    rate = task.first_rate
+    for factor in (2, 0.5):
+        while score(rate * factor) > score(rate):
+            rate *= factor
+    return rate
+
+
+def compared(task, rate, seed):
+    run = planned(task, rate, seed)
+    fast, full = measure(run, "fast-retrain"), measure(run, "retrain")
+    scores = {"fast-retrain": abs(fast.pop("score")), "retrain": abs(full.pop("score"))}
+    return {"parameters": run.model.num_parameters, **scores, **100 * fast / full}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("settings", nargs="*", default=SETTINGS)
-    parser.add_argument("--factors", nargs="+", type=float)
-    arguments = parser.parse_args()
-    for name in arguments.settings:
-        setting = SETTINGS[name]
-        if arguments.factors:
-            setting = tuned(setting, arguments.factors)
-        seeds = pd.concat([measure(setting, seed) for seed in SEEDS])
-        medians = seeds.groupby(level=0, sort=False).median()
-        print(name, medians.round(1).to_string(), sep="\n", flush=True)
+    parser.add_argument("tasks", nargs="*", default=TASKS)
+    for name in parser.parse_args().tasks:
+        rate = tuned_rate(TASKS[name])
+        table = pd.DataFrame({s: compared(TASKS[name], rate, s) for s in SEEDS}).T
+        table.loc["median"] = table.median()
+        print(f"{name}, learning rate {rate:g}")
+        print(table.round(3).to_string(), flush=True)
 
 
 if __name__ == "__main__":

@@ -247,6 +247,11 @@ def _with_channel_dimension(module: nn.Module) -> nn.Module:
     return found
 
 
+def adds_channel(hook: object) -> bool:
+    """Return whether a forward pre-hook is that of ``_with_channel_dimension``."""
+    return hook is _add_channel
+
+
 def _add_channel(_: nn.Module, given: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
     return given[0].unsqueeze(1), *given[1:]
 

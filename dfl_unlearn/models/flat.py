@@ -402,6 +402,17 @@ class FlatModel:
         return "" if self._loss is None else self._loss.coupling
 
     @property
+    def has_plain_nll_loss(self) -> bool:
+        """Whether the loss is torch's ``NLLLoss`` with its defaults, on one label."""
+        loss = self._loss
+        if loss is None or loss.reduction or loss.coupling or self.own_score:
+            return False
+        given = loss.given
+        if type(given) is nn.NLLLoss:
+            return given.weight is None and given.ignore_index < 0
+        return given is nn.functional.nll_loss
+
+    @property
     def follows_earlier_rules(self) -> bool:
         """Whether it is the result of ``with_earlier_rules``."""
         return follows_earlier_rules(self._module)

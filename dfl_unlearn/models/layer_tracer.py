@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode, handle_torch_function
 
+from dfl_unlearn.models.as_model import adds_channel
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.explicit_generator_dropout import (
     dropout_enabled,
@@ -33,7 +34,6 @@ from dfl_unlearn.models.sequential.layer_list import (
 )
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import (
     Segment,
-    has_forward_hooks,
 )
 from dfl_unlearn.models.sequential.smooth_relu import SmeLU
 from dfl_unlearn.models.sequential.torch_calls_to_layers import (
@@ -75,13 +75,13 @@ def trace_training_step(model: FlatModel, shape: tuple[int, ...]) -> LayerProgra
 def _trace_and_validate(model: FlatModel, shape: tuple[int, ...]) -> LayerProgram:
     if type(model) is not FlatModel and not (model.structure or model.convolutions):
         raise UnsupportedOperation(f"the class {type(model).__name__}")
-    if model.loss_name == "custom":
+    if model.loss_name == "custom" and not model.has_plain_nll_loss:
         raise UnsupportedOperation("a custom loss")
     if model.statistics:
         raise UnsupportedOperation("batch normalization")
     module = _float32_module(model)
     for part in module.modules():
-        if has_forward_hooks(part) or part._backward_hooks or part._backward_pre_hooks:
+        if _has_foreign_hooks(part):
             raise UnsupportedOperation(f"a hook on {type(part).__name__}")
         if type(part) is SmeLU:
             vars(part).setdefault("forward", partial(_traceable_smelu, beta=part.beta))
@@ -94,6 +94,12 @@ def _trace_and_validate(model: FlatModel, shape: tuple[int, ...]) -> LayerProgra
     if sorted(read) != [segment.offset for segment in model.segments.values()]:
         raise UnsupportedOperation("a parameter that is read twice or never")
     return first
+
+
+def _has_foreign_hooks(part: nn.Module) -> bool:
+    """Return whether a layer has a hook besides ours that adds a channel axis."""
+    others = part._forward_hooks, part._backward_hooks, part._backward_pre_hooks
+    return any(others) or not all(map(adds_channel, part._forward_pre_hooks.values()))
 
 
 @torch.inference_mode(False)
@@ -174,9 +180,13 @@ def _trace_on_zero_batch(
     model.module_losses(
         outputs, torch.zeros(len(x), dtype=torch.int64)
     )  # checks the shape
-    return LayerProgram(
-        operations=fuse_pooling(operations), loss=model.loss_name, size=model.size
-    )
+    loss = model.loss_name
+    if loss == "custom":
+        if operations[-1].kind != LayerKind.LOG_SOFTMAX:
+            raise UnsupportedOperation("a custom loss")
+        # Log-softmax is idempotent, so NLLLoss of its outputs is their cross-entropy.
+        loss = "cross-entropy"
+    return LayerProgram(operations=fuse_pooling(operations), loss=loss, size=model.size)
 
 
 class _CallTracer(TorchFunctionMode):

@@ -16,6 +16,8 @@ from torch import Tensor
 
 from dfl_unlearn._core.arrays import as_float_inputs
 from dfl_unlearn.accounting.noise.clip_and_add_noise import clip_rows
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.kernels.augmentation import Augmentation
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.batched_linear_mlp import StackedKernel
@@ -31,6 +33,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.loop_fallback import per_sample_gradients
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.models.offloading import offloaded, offloading_to
+from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
 
 Rows = NDArray[np.int64]
@@ -93,6 +96,33 @@ class BatchGradients:
         self.uses_kernels = not (exact or _EARLIER.get())
         self.compiled = self.uses_kernels and computes_in_c(run)
         self._stack = run.model.perceptron if self.device == _CPU else None
+
+    @contextmanager
+    def augmented(self, rows: Rows, rng: RngTree | None, step: int) -> Iterator[Rows]:
+        """Yield the indices under which these samples have the run's crops and flips.
+
+        A sample's draw depends on the step and its own index alone. Without ``rng``,
+        the samples stay as they are.
+        """
+        local, store, on_read = self._run.config.local, self._store, self._on_read
+        if rng is None or not local.augmented:
+            yield rows
+            return
+        on_read(rows)
+        uniforms = rng.uniform_at(rows, "batch", who="augment", round=step)
+        images = Augmentation(local, uniforms[None])(store.inputs[rows])
+        self._use(TensorBatch(images, store.labels[rows]), lambda rows: None)
+        try:
+            yield np.arange(len(rows))
+        finally:
+            self._use(store, on_read)
+
+    def _use(self, store: TensorBatch, on_read: Callable[[Rows], None]) -> None:
+        """Make later calls index another store, also in the kernels built so far."""
+        self._store, self._on_read = store, on_read
+        vars(self).pop("_objective", None)
+        for kernel in filter(None, map(vars(self).get, ("_in_c", "_stacked"))):
+            kernel.use_store(store.inputs, store.labels)
 
     def mean(self, params: Tensor, rows: Rows) -> Tensor:
         """Return the mean gradient of the samples, in evaluation mode."""

@@ -22,6 +22,7 @@ from dfl_unlearn.unlearning.support import optional_method
 P = TypeVar("P")
 
 AGAINST_ARCS = "against_arcs"
+NO_AUGMENTATION = "no_augmentation"
 _FIRST_RELEASE = 1
 _LAST_RELEASE = {
     "no_ball": _FIRST_RELEASE,
@@ -37,6 +38,10 @@ _LAST_RELEASE = {
     "pseudoinverse": VERSION_0_4,
     "float64_convex_token": VERSION_0_5,
     AGAINST_ARCS: VERSION_0_5,
+    NO_AUGMENTATION: VERSION_0_5,
+    "growing_passes": VERSION_0_5,
+    "initial_sizes": VERSION_0_5,
+    "short_for_many_classes": VERSION_0_5,
 }
 """The last release that took each of the ``earlier_steps``."""
 

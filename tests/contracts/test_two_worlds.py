@@ -11,9 +11,12 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from torch import nn
 from worlds import BOUND, CLASSES, SETTINGS, STEPS, carried_out
 
+import dfl_unlearn as dfl
 from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.engine.kernels.compiler import is_library_available
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
@@ -192,3 +195,36 @@ def test_a_number_of_the_rows_in_a_note_is_found(monkeypatch):
     monkeypatch.setattr(NewtonFisher, "unlearn", telling)
     with pytest.raises(AssertionError):
         same_but_for_noise(NewtonFisher(), "usual", *worlds)
+
+
+@pytest.mark.parametrize("kernel", ["auto", "compiled", "batch normalization"])
+@pytest.mark.parametrize("options", [{"solver": "summed"}, {"hops": 25}], ids=str)
+def test_fast_retraining_is_exact_with_augmentation(options, kernel):
+    if kernel == "compiled" and not is_library_available("float32"):
+        pytest.skip("needs a C compiler")
+
+    def retrained(factor, **more):
+        images = torch.randn(60, 1, 5, 5, generator=torch.Generator().manual_seed(0))
+        images[[12, 15, 19]] *= factor
+        sizes, labels = [11, 22, 17, 10], torch.arange(60) % 3
+        *peers, test = zip(images.split(sizes), labels.split(sizes), strict=True)
+        norms = [nn.BatchNorm1d(6)] * (kernel == "batch normalization")
+        module = nn.Sequential(
+            nn.Flatten(), nn.Linear(25, 6), *norms, nn.ReLU(), nn.Linear(6, 3)
+        )
+        model = dfl.FlatModel.from_module(module, "cross-entropy", start="fresh")
+        local = dfl.LocalSteps(batch_size=8, crop_padding=1, flip=True)
+        config = dfl.SimulationConfig(
+            rounds=3, local=local, kernel="auto" if norms else kernel
+        )
+        run = dfl.simulate(
+            "path", dfl.PeerData.from_tensors(peers, test=test), model, config
+        )
+        request = dfl.ForgetRequest.samples(1, [1, 4, 8])
+        return dfl.unlearn(
+            run, request, dfl.FastRetrain(**options, **more)
+        ).state.params
+
+    models = retrained(1)
+    assert models.equal(retrained(-30))
+    assert not models.equal(retrained(1, earlier_steps=("no_augmentation",)))

@@ -232,3 +232,18 @@ def test_an_experiment_file_chooses_the_input_columns():
     experiment = read_experiment({"data": data})
     assert experiment.data.fields["features"] == ("age",)
     assert read_experiment(to_config(experiment)) == experiment
+
+
+def test_the_summary_scores_the_forget_set_under_the_new_statistics():
+    values = np.random.default_rng(1).normal(0, 10, 240)
+    values[160:] += np.resize([20, 500], 80)  # the forgotten site shifts the scale
+    sites = np.repeat(["north", "south", "west"], 80)
+    table = pd.DataFrame({"value": values, "site": sites, "high": (values > 8) * 1})
+    data = PeerData.from_table(table, "high", peer="site")
+    run = simulate("path", data, "logistic", rounds=30)
+    outcome = unlearn(run, ForgetRequest.whole_peer("west"), "retrain")
+    forgotten = table.iloc[data.origin[data.rows(2)]]
+    is_high = outcome.module(0, preprocess=True)(forgotten).flatten() > 0
+    printed = str(outcome).partition("forget accuracy")[2].split()[0]
+    expected = (is_high.numpy() == forgotten["high"]).mean()
+    assert float(printed) == pytest.approx(expected, abs=0.05)

@@ -132,8 +132,12 @@ def test_the_algorithms_for_large_runs_keep_guarantees_true(
         monkeypatch.setattr(walk_hyperparameters, name, 0)
     for name in ("LEAST_ROWS", "LEAST_INPUTS"):
         monkeypatch.setattr(subsampled_newton, name, 0)
-    monkeypatch.setattr(fast_retrain, "suits_summed_steps", lambda run: ran is summed)
-    monkeypatch.setattr(plan, "_least_steps", lambda run: 3)
+    monkeypatch.setattr(
+        fast_retrain,
+        "default_solver",
+        lambda run: ("summed" if ran is summed else "token", ""),
+    )
+    monkeypatch.setattr(plan, "least_steps", lambda *_: 3)
     monkeypatch.setattr(plan, "_LEAST_BATCH", 12)
     checker = Checker(Player(setting, tmp_path))
     default = replace(

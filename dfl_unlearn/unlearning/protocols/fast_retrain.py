@@ -28,16 +28,21 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5, active_release
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import (
+    NO_AUGMENTATION,
     check_earlier_steps,
     chosen_earlier_steps,
     resolved,
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
+from dfl_unlearn.unlearning.cost import (
+    add_communication_cost,
+    excess_over_training_notes,
+)
 from dfl_unlearn.unlearning.protocols.newton.correction_solvers import (
     can_subsample,
     chosen_subsampling,
@@ -56,9 +61,13 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import (
     chosen_token_options,
     plan_route,
 )
+from dfl_unlearn.unlearning.protocols.summed_steps.choice import (
+    default_solver,
+    was_summed_in_0_5,
+)
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import (
+    EARLIER_STEPS,
     StepPlan,
-    suits_summed_steps,
 )
 from dfl_unlearn.unlearning.protocols.summed_steps.solver import train_by_summed_steps
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
@@ -71,6 +80,7 @@ from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_ra
 from dfl_unlearn.unlearning.support import ProtocolSupport, SupportAttributes
 
 _SOLVER_STEPS = ("subsample_from_10000",)
+_ALL_STEPS = (*TOKEN_STEPS, *_SOLVER_STEPS, *EARLIER_STEPS, NO_AUGMENTATION)
 _Fit = tuple[str, tuple[Assumption, ...]]
 """The solver in words, and its assumptions besides the training data."""
 
@@ -95,8 +105,8 @@ class FastRetrain(SupportAttributes):
         solver: For a model that is not strongly convex. ``summed`` takes a few dozen
             orthogonalized steps on gradients that all peers sum; they destroy
             pretrained weights. ``token`` is the walk of ``rr-du`` without noise. None
-            chooses by the run (see docs/comparing.md). A strongly convex model always
-            has the solver ``convex``.
+            chooses by the run (see docs/fast-retrain.md). A strongly convex model
+            always has the solver ``convex``.
         sampler: For the token, as in ``RrDu``.
         subsampled_newton: For the solver ``convex``, as in ``NewtonFisher``.
         earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
@@ -152,7 +162,7 @@ class FastRetrain(SupportAttributes):
                 f"hops: must be left out with solver='summed', got {self.hops}; only "
                 "solver='token' takes hops"
             )
-        check_earlier_steps(self.earlier_steps, (*TOKEN_STEPS, *_SOLVER_STEPS))
+        check_earlier_steps(self.earlier_steps, _ALL_STEPS)
         self._walk()
         self._newton()
 
@@ -166,12 +176,21 @@ class FastRetrain(SupportAttributes):
                 **chosen_subsampling(self.subsampled_newton, run),
                 **chosen_earlier_steps(self.earlier_steps, _SOLVER_STEPS, run),
             }
-        is_open = not (self.solver or self.hops) and active_release() > VERSION_0_4
-        summed = is_open and suits_summed_steps(run)
-        solver = self.solver or ("summed" if summed else "token")
-        if solver != "token":
-            return {"solver": solver}
-        return {"solver": solver} | chosen_token_options(self._walk(), run, TOKEN_STEPS)
+        solver = self.solver or ("token" if self.hops else None)
+        if solver is None and active_release() > VERSION_0_5:
+            solver, _ = default_solver(run)
+        elif solver is None:
+            was_summed = active_release() == VERSION_0_5 and was_summed_in_0_5(run)
+            solver = "summed" if was_summed else "token"
+        options: dict[str, Any] = {"solver": solver}
+        possible: tuple[str, ...] = EARLIER_STEPS
+        if solver == "token":
+            options |= chosen_token_options(self._walk(), run, TOKEN_STEPS)
+            possible = ()
+        if run.config.local.augmented:
+            possible = (*possible, NO_AUGMENTATION)
+        stated = (*self.earlier_steps, *options.get("earlier_steps", ()))
+        return options | chosen_earlier_steps(stated, possible, run)
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject private training, whose guarantee a noiseless solver would void."""
@@ -195,7 +214,7 @@ class FastRetrain(SupportAttributes):
             got = "a directed one" if network.directed else "one peer"
             raise UnsupportedRequestError(
                 "topology: must be undirected with at least 2 peers for fast-retrain "
-                f"on a model that is not strongly convex, got {got}; use retrain"
+                f"with a token, got {got}; use retrain, or solver='summed'"
             )
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
@@ -211,7 +230,20 @@ class FastRetrain(SupportAttributes):
             fit = fitting()
         else:
             fit = _fit_with_present_peers(peers, fitting)
-        return peers.outcome(certificate=_certificate(run, request, fit))
+        solver = f"solver {protocol.solver}: {fit[0]}, {protocol._reason(run)}"
+        outcome = peers.outcome(
+            certificate=_certificate(run, request, fit), notes=[solver]
+        )
+        cost = add_communication_cost(outcome.cost, outcome.messages, run, peers.root)
+        excess = excess_over_training_notes(cost, replace(run, data=peers.retain))
+        return replace(outcome, notes=(*outcome.notes, *excess))
+
+    def _reason(self, run: TrainedRun) -> str:
+        if self.solver == "convex":
+            return "since the model is strongly convex"
+        solver, reason = default_solver(run)
+        is_default = solver == self.solver and not self.hops
+        return f"since {reason}" if is_default else "as its options say"
 
     def _fitting(self, run: TrainedRun) -> Callable[..., _Fit]:
         if isinstance(run.model, RidgeHead):
@@ -294,13 +326,8 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
 def _fit_summed_steps(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     """Take the planned steps; all peers receive each one, so no model is sent."""
     run, request = peers.run, peers.request
-    plan = StepPlan.of(run, peers.root)
-    peers.adopt(train_by_summed_steps(peers, plan))
-    if plan.over_budget:
-        peers.notes.append(
-            f"accuracy needs {plan.steps} summed steps, which may take more than a "
-            "third of retraining's simulated time on this topology"
-        )
+    plan = StepPlan.of(run, peers.root, protocol.earlier_steps)
+    peers.adopt(train_by_summed_steps(peers, plan, protocol.earlier_steps))
     method = f"{plan.steps} summed steps from the initial parameters"
     return method, run.conditions(request, steps=False)
 
@@ -318,7 +345,9 @@ def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     claim = Claim.of(walk, untrained, request, route)
     noiseless = replace(claim, start=replace(claim.start, noise_std=0.0))
     peers.run = untrained
-    walk_token(peers, Token(walk, peers, route, noiseless))
+    is_plain = NO_AUGMENTATION in protocol.earlier_steps
+    crops = None if is_plain else peers.rng.child(request.request_id)
+    walk_token(peers, Token(walk, peers, route, noiseless, crops))
     token = "a token on laps" if route.laps else "a random-walk token"
     method = f"{token} from the initial parameters"
     return method, run.conditions(request, steps=False)

@@ -23,9 +23,13 @@ from dfl_unlearn import (
 from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_4,
+    VERSION_0_5,
+    algorithms_of,
+)
 from dfl_unlearn.unlearning.protocols import fast_retrain
-from dfl_unlearn.unlearning.protocols.summed_steps import plan
+from dfl_unlearn.unlearning.protocols.summed_steps import choice, plan
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     orthogonalized,
     step_work,
@@ -114,15 +118,22 @@ def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
 
     run = planned_for(3000, network())
     assert solver(run) == "token"
-    monkeypatch.setattr(plan, "LEAST_SAMPLES", sum(SIZES))
+    monkeypatch.setattr(choice, "LEAST_SAMPLES", sum(SIZES))
     assert solver(run) == "summed"
     assert solver(run, hops=9) == solver(run, solver="token") == "token"
-    assert solver(planned_for(2, network())) == "token"  # the algebra would dominate
-    assert solver(planned_for(3000, network(), images(shape=(256,)))) == "token"
-    pretrained, frozen = unlearn(run, REQUEST, SUMMED).module(0), network()
-    frozen[1].requires_grad_(False)
-    for module in (pretrained, frozen):
-        assert solver(planned_for(3000, module)) == "token"
+    xavier, pretrained = network(), network()
+    nn.init.xavier_normal_(xavier[1].weight)
+    pretrained[1].weight.data += 0.05 * torch.randn(8, 1) * torch.randn(256)
+    assert solver(planned_for(3000, pretrained)) == "token"
+    table = planned_for(3000, network(), images(shape=(256,)))
+    others = planned_for(2, network()), table, planned_for(3000, xavier)
+    assert {solver(each) for each in others} == {"summed"}
+    with algorithms_of(VERSION_0_5):
+        assert {solver(each) for each in others} == {"token"}
+        assert FastRetrain().chosen_options(run) == {
+            "solver": "summed",
+            "earlier_steps": plan.EARLIER_STEPS,
+        }
     with algorithms_of(VERSION_0_4):
         assert solver(run) == "token"
     with pytest.raises(InvalidHyperparameterError, match="hops"):
@@ -149,11 +160,12 @@ def test_an_attempt_is_resumed_and_replayed_with_its_solver(
     def killed(*_):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(plan, "_least_steps", lambda run: 3)
+    monkeypatch.setattr(plan, "least_steps", lambda *_: 3)
     memory, summed = trained(nn.BatchNorm1d(8), nn.Dropout(0.3)), begun == "summed"
+    solvers = "token", "summed"
     run = memory.save(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(fast_retrain, "suits_summed_steps", lambda run: summed)
+        patch.setattr(fast_retrain, "default_solver", lambda run: (solvers[summed], ""))
         patch.setattr(OutcomeFolder, "write", killed)
         with algorithms_of(VERSION_0_4 if begun.startswith("by") else RELEASE):
             expected = unlearn(run, REQUEST, "fast-retrain")
@@ -164,7 +176,9 @@ def test_an_attempt_is_resumed_and_replayed_with_its_solver(
     assert attempt.pop("chosen")["solver"] == ("summed" if summed else "token")
     if begun.startswith("by"):
         file.write_text(json.dumps(attempt | {"algorithms": VERSION_0_4}))
-    monkeypatch.setattr(fast_retrain, "suits_summed_steps", lambda run: not summed)
+    monkeypatch.setattr(
+        fast_retrain, "default_solver", lambda run: (solvers[not summed], "")
+    )
     resumed = unlearn(run, REQUEST, "fast-retrain", folder=tmp_path)
     assert (resumed.protocol, resumed.cost.hops == 0) == (FastRetrain(), summed)
     commit_outcome(resumed)
@@ -179,3 +193,37 @@ def test_many_peers_do_not_raise_the_passes_that_memorize_wrong_labels():
     with mock.patch.object(plan, "_LEAST_BATCH", 1):
         planned = plan.StepPlan.of(run.replaced(config=replace(config, rounds=60)), 0)
     assert 2.9 < planned.steps * planned.batch_size / len(data.store) <= 3
+
+
+def test_a_long_training_raises_the_passes_only_with_augmentation():
+    inputs, labels = torch.zeros(6000, 1, 16, 16), torch.arange(6000) % 12
+    parts = list(zip(inputs.chunk(3), labels.chunk(3), strict=True))
+    module = nn.Sequential(nn.Flatten(), nn.Linear(256, 4), nn.ReLU(), nn.Linear(4, 12))
+    run = simulate(
+        "server", PeerData.from_tensors(parts, test=parts[0]), module, CONFIG
+    )
+    assert plan.StepPlan.of(run, 0).steps == 90  # for more than ten classes
+
+    def passes(**options):
+        config = replace(CONFIG, rounds=2000, local=LocalSteps(epochs=1, **options))
+        planned = plan.StepPlan.of(run.replaced(config=config), 0)
+        return planned.steps * planned.batch_size / 6000
+
+    assert 2.9 < passes() <= 3 < passes(flip=True)
+
+
+def test_the_outcome_names_the_solver_and_what_exceeds_training():
+    run = trained(topology="exponential")
+    outcome, full = (unlearn(run, REQUEST, x) for x in ("fast-retrain", "retrain"))
+    solver, excess = outcome.notes[:2]
+    assert solver.startswith("solver summed")
+    assert solver.endswith("since a token cannot walk this topology")
+    for name, field in (
+        ("gradients", "gradient_evaluations"),
+        ("bytes", "payload_bytes"),
+        ("simulated time", "simulated_seconds"),
+    ):
+        ratio = getattr(outcome.cost, field) / getattr(full.cost, field)
+        assert f"{ratio:,.2f} times the {name}" in excess
+    longer = simulate("server", images(), run.model, replace(CONFIG, rounds=400))
+    assert "cheaper" not in str(unlearn(longer, REQUEST, SUMMED))

@@ -16,6 +16,7 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     project_ball_,
 )
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.batch_gradients import Rows
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
@@ -52,7 +53,12 @@ class Token:
     """
 
     def __init__(
-        self, protocol: RrDuFields, peers: ProtocolContext, route: Route, claim: Claim
+        self,
+        protocol: RrDuFields,
+        peers: ProtocolContext,
+        route: Route,
+        claim: Claim,
+        crops: RngTree | None = None,
     ) -> None:
         """Prepare the token at the mean of the peers' models."""
         run, request = peers.run, peers.request
@@ -64,6 +70,7 @@ class Token:
         self._run = run
         self._request = request
         self._rng = peers.rng
+        self._crops = crops  # draws the run's augmentation; None takes plain samples
         self._retain_set = peers.retain
         schedule = WalkSchedule.of(protocol, run, request)
         self._schedule = schedule.for_laps(run, request) if route.laps else schedule
@@ -150,7 +157,8 @@ class Token:
         if not len(rows):  # the momentum still moves the model
             rows, weight = self._retain_set.keep.argmax(0, keepdims=True), 0.0
         rate = self.rule.rate * self._schedule.factor(hop / len(self.route.holders))
-        self._local.adam_step_(self._adam_slots, rows, rate=rate, weight=weight)
+        with self._local.augmented(rows, self._crops, hop) as batch:
+            self._local.adam_step_(self._adam_slots, batch, rate=rate, weight=weight)
 
     @cached_property
     def _adam_slots(self) -> list[Tensor]:
@@ -321,11 +329,12 @@ class Token:
         self._gradient_count += len(rows)
         if not len(rows):
             return torch.zeros_like(theta)
-        if self._run.model.coupling:
+        with self._local.augmented(rows, self._crops, hop) as batch:
+            if not self._run.model.coupling:
+                return self._local.mean(theta, batch)
             name = self._request.request_id
             masks = self._rng.torch("dropout", who=peer, request=name, round=hop)
-            return self._local.training_mean_(theta, rows, masks)
-        return self._local.mean(theta, rows)
+            return self._local.training_mean_(theta, batch, masks)
 
     def _draw_batch(self, peer: int, hop: int) -> Rows:
         """Return the retained samples that a peer uses at a hop; there may be none."""

@@ -1,6 +1,7 @@
 """Training from the initial parameters by a few large steps on summed gradients."""
 
 import math
+from collections.abc import Sequence
 
 import numpy as np
 import torch
@@ -11,6 +12,7 @@ from dfl_unlearn.engine.training.loop import initial_params
 from dfl_unlearn.errors import NumericalError
 from dfl_unlearn.unlearning.batch_gradients import BatchGradients, Rows
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
+from dfl_unlearn.unlearning.chosen_options import NO_AUGMENTATION
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import StepPlan, send_step
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
@@ -23,7 +25,9 @@ _GOLDEN = (math.sqrt(5) - 1) / 2
 _DECAY = 0.7  # the last share of the steps, in which their size falls to 0
 
 
-def train_by_summed_steps(peers: ProtocolContext, plan: StepPlan) -> Tensor:
+def train_by_summed_steps(
+    peers: ProtocolContext, plan: StepPlan, earlier: Sequence[str] = ()
+) -> Tensor:
     """Return the model that every peer has after the steps, shape ``(P,)``."""
     run, request, local = peers.run, peers.request, peers.gradients()
     model, root = run.untrained_model, peers.root
@@ -34,19 +38,23 @@ def train_by_summed_steps(peers: ProtocolContext, plan: StepPlan) -> Tensor:
     weights = network_objective(run, peers.retain).weights
     retained = np.flatnonzero(weights)
     ends = weights[retained].cumsum() / weights.sum()
-    rule, algebra = OrthogonalSteps(model, params), step_work(model)
+    rule = OrthogonalSteps(model, params, by_fan_in="initial_sizes" not in earlier)
+    algebra = step_work(model)
+    crops = None if NO_AUGMENTATION in earlier else peers.rng.child(request.request_id)
     peers.transport.announce(root)
     for step in counted(range(plan.steps), "summed steps", "steps"):
         # 1. One sample from each of B strata of equal weight in the retain objective.
         # Golden-ratio shifts cover a stratum evenly, so samples repeat equally often.
         places = np.arange(plan.batch_size) + (offsets + step * _GOLDEN) % 1
         rows = retained[np.searchsorted(ends[:-1], places / plan.batch_size)]
-        shares = np.split(rows, np.searchsorted(rows, run.data.offsets[1:-1]))
+        borders = np.searchsorted(rows, run.data.offsets[1:-1])
         # 2. The peers' gradients are summed up a tree.
-        if model.coupling:
-            gradient = _sum_of_local_batches_(peers, local, params, shares, step)
-        else:
-            gradient = local.mean(params, rows)
+        with local.augmented(rows, crops, step) as batch:
+            shares = np.split(batch, borders)
+            if model.coupling:
+                gradient = _sum_of_local_batches_(peers, local, params, shares, step)
+            else:
+                gradient = local.mean(params, batch)
         gradient.add_(params, alpha=model.l2)
         gradient[model.num_parameters :] = 0
         _check_finite(gradient, step)

@@ -3,16 +3,18 @@
 Each weight matrix moves along its orthogonalized momentum, as in Muon (Jordan et al.,
 2024). The input directions that dominated earlier gradients are damped first and
 last, as by one factor of Shampoo (Gupta, Koren and Singer, 2018). A step's length is a
-multiple of the layer's initial size, so the scale of the loss does not matter.
+multiple of the layer's size, so the scale of the loss does not matter. For linear and
+convolutional layers that size follows from the fan-in, whatever initialized them.
 """
 
 import math
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from dfl_unlearn.models.flat import FlatModel
 
+MATRICES = nn.Linear | nn.Conv2d
 _MOMENTUM = 0.7
 _RANK, _MEMORY = 16, 0.95  # of the sketch of earlier gradients
 _DAMPING = 1e-4  # relative to the largest eigenvalue
@@ -24,8 +26,9 @@ _TINY = 1e-30
 class OrthogonalSteps:
     """The state at the root: the momentum, and a sketch for each matrix."""
 
-    def __init__(self, model: FlatModel, initial: Tensor) -> None:
-        """Take each layer's size from the initial parameters, shape ``(P,)``."""
+    def __init__(self, model: FlatModel, initial: Tensor, *, by_fan_in: bool) -> None:
+        """Size each layer by its fan-in, or by its initial parameters ``(P,)``."""
+        layers = dict(model.modules())
         self._model = model
         self._momentum = torch.zeros_like(initial)
         self._sketches: dict[str, _InputSketch] = {}
@@ -35,8 +38,12 @@ class OrthogonalSteps:
             weights = segment.view(initial)
             if weights.ndim > 1:
                 matrix = weights.flatten(1)
-                pytorch_default = (3 * matrix.shape[1]) ** -0.5
-                size = max(float(matrix.square().mean().sqrt()), pytorch_default)
+                size = (3 * matrix.shape[1]) ** -0.5  # as PyTorch initializes it
+                layer = layers.get(name.rpartition(".")[0])
+                if not (
+                    by_fan_in and isinstance(layer, MATRICES | nn.Conv1d | nn.Conv3d)
+                ):
+                    size = max(float(matrix.square().mean().sqrt()), size)
                 self._sketches[name] = _InputSketch(matrix)
             self._lengths[name] = size * math.sqrt(segment.size)
 

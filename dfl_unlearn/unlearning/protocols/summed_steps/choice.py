@@ -1,0 +1,93 @@
+"""Whether a neural network is retrained by summed steps or by a token, and why.
+
+The choice reads the architecture, the initial parameters, the topology and the number
+of stored samples. It decides no certificate's status.
+"""
+
+import math
+from typing import Literal
+
+import torch
+from scipy.stats import ks_2samp
+from torch import Tensor
+
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.unlearning.protocols.summed_steps import plan
+from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import step_work
+
+LEAST_SAMPLES, _MOST_PARAMETERS = 5_000, 2**21
+_SPIKE = 1.2  # drawn weights stay near 1, and pretrained ones reach 2 or more
+
+
+def default_solver(run: TrainedRun) -> tuple[Literal["summed", "token"], str]:
+    """Return the solver, and the reason as a clause that follows "since"."""
+    if run.topology.directed or len(run.topology.members) < 2:
+        return "summed", "a token cannot walk this topology"
+    if len(run.data.store) < LEAST_SAMPLES:
+        return "token", f"the run has fewer than {LEAST_SAMPLES:,} samples"
+    if run.model.size > _MOST_PARAMETERS:
+        return "token", f"the model has more than {_MOST_PARAMETERS:,} parameters"
+    if not _is_ordinary(run):
+        return "token", "summed steps are untested on this kind of model or training"
+    if not looks_untrained(run.untrained_model):
+        return "token", "the initial weights look pretrained"
+    return "summed", "the initial weights look untrained and there are enough samples"
+
+
+def looks_untrained(model: FlatModel) -> bool:
+    """Return whether no initial matrix has a direction that stands out from chance."""
+    if model.start is None:
+        return True
+    weights = (segment.view(model.start) for segment in model.segments.values())
+    return all(_spike(x) <= _SPIKE for x in weights if x.ndim > 1 and x.min() < x.max())
+
+
+def _spike(weights: Tensor) -> float:
+    """Return the largest singular value, over that of independent entries."""
+    matrix = weights.detach().flatten(1).float()
+    if len(matrix) > matrix.shape[1]:
+        matrix = matrix.T
+    largest = torch.linalg.eigvalsh(matrix @ matrix.T)[-1].sqrt()
+    # For m x n centred entries of deviation s, it is near s (sqrt(m) + sqrt(n)).
+    expected = matrix.square().mean().sqrt() * sum(map(math.sqrt, matrix.shape))
+    return float(largest / expected)
+
+
+def _is_ordinary(run: TrainedRun) -> bool:
+    is_network = type(run.model) is FlatModel and not run.model.convex
+    return is_network and run.config.local.known and not run.imported
+
+
+def was_summed_in_0_5(run: TrainedRun) -> bool:
+    """Return the choice of version 0.5.0, for further cases of its sweeps."""
+    steps = plan.least_steps(run, plan.EARLIER_STEPS)
+    return (
+        _is_ordinary(run)
+        and len(run.data.store) >= LEAST_SAMPLES
+        and run.model.size <= 2**20
+        and plan.classifies_images(run)
+        and steps * step_work(run.model) <= plan.gradient_budget(run) / 2
+        and _starts_as_pytorch_does(run)
+    )
+
+
+def _starts_as_pytorch_does(run: TrainedRun) -> bool:
+    """Return whether the weights are drawn, declared untrained, or look like a draw."""
+    model = run.untrained_model
+    if model.condition is None:
+        return True
+    if model.start is None or model.lasting_condition is not None:
+        return False  # e.g. a frozen backbone
+    drawn = model.starting_from(None).init(run.rng)
+    start, segments = model.start, model.segments.values()
+    return all(
+        _look_alike(x.view(start), x.view(drawn)) for x in segments if x.size > 1
+    )
+
+
+def _look_alike(one: Tensor, other: Tensor) -> bool:
+    """Return whether two samples of one size pass a Kolmogorov-Smirnov test."""
+    distance = ks_2samp(one.flatten(), other.flatten(), method="asymp").statistic
+    # P(D >= d) is about 2 exp(-n d^2). SciPy's p-value can be 0 for a few biases.
+    return 2 * math.exp(-one.numel() * distance**2) > 1e-6
