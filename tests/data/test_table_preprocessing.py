@@ -246,4 +246,4 @@ def test_the_summary_scores_the_forget_set_under_the_new_statistics():
     is_high = outcome.module(0, preprocess=True)(forgotten).flatten() > 0
     printed = str(outcome).partition("forget accuracy")[2].split()[0]
     expected = (is_high.numpy() == forgotten["high"]).mean()
-    assert float(printed) == pytest.approx(expected, abs=0.05)
+    assert float(printed.rstrip(",")) == pytest.approx(expected, abs=0.05)

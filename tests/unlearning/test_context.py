@@ -246,34 +246,14 @@ def test_the_run_is_not_changed_through_the_models(run):
     assert run.state.params.equal(before)
 
 
-@pytest.mark.parametrize(
-    ("action", "situation"),
-    [
-        ("train", "faults"),
-        ("gossip", "faults"),
-        ("local", "faults"),
-        ("sum", "faults"),
-        ("recover", "faults"),
-        ("neighbours", "local_layers"),
-        ("sum", "local_layers"),
-        ("broadcast", "local_layers"),
-        ("gossip", "local_layers"),
-    ],
-)
-def test_unsupported_combinations_are_rejected(action, situation):
-    if situation == "faults":
-        peers = context(trained("lost messages"))
-    else:
-        run = with_layer(nn.Tanh())
-        peers = context(train(run.model, local_layers=("2.bias",)))
-    models = peers.models
+@pytest.mark.parametrize("action", ["neighbours", "sum", "broadcast", "gossip"])
+def test_local_layers_are_never_sent(action):
+    peers = context(train(with_layer(nn.Tanh()).model, local_layers=("2.bias",)))
     actions = {
-        "local": lambda: peers.local(1).__enter__(),
-        "sum": lambda: peers.sum(models),
-        "recover": lambda: peers.recover(models, 1),
-        "broadcast": lambda: peers.broadcast(1, models[1]),
+        "sum": lambda: peers.sum(peers.models),
+        "broadcast": lambda: peers.broadcast(1, peers.models[1]),
     }
-    with pytest.raises(UnsupportedRequestError, match=f"{action}.* with {situation}"):
+    with pytest.raises(UnsupportedRequestError, match=f"{action}.* with local_layers"):
         actions.get(action, lambda: getattr(peers, action)(1))()
 
 

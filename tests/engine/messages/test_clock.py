@@ -63,6 +63,7 @@ def training(topology, clock=CLOCK, trainer=None, sizes=None, ahead=0, **fields)
         config=config,
         rng=RngTree(3),
         ahead=ahead,
+        draws=None,
         participants=lambda t: np.ones(topology.n, dtype=bool),
     )
     return TrainingClock(setup)

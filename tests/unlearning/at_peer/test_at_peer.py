@@ -13,7 +13,7 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.failures.fault_models import MessageLoss
+from dfl_unlearn.engine.failures.fault_models import ScheduledChurn
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.personal_state import PINNED
 from dfl_unlearn.errors import (
@@ -565,8 +565,8 @@ def test_fields_that_do_not_go_together_are_refused(fields, message):
         AtPeer(**fields)
 
 
-def test_a_network_with_faults_is_refused_with_the_way_out():
-    run = network(faults=FaultPlan(models=(MessageLoss(p=0.1),)))
+def test_a_network_that_loses_a_peer_is_refused_with_the_way_out():
+    run = network(faults=FaultPlan(models=(ScheduledChurn(events=((2, 3, "leave"),)),)))
     with pytest.raises(UnsupportedRequestError, match=r"at-peer.*retrain"):
         unlearn(run, REQUEST, AtPeer(method=TUNE))
 

@@ -36,14 +36,13 @@ from dfl_unlearn.errors import (
     InvalidForgetSetError,
     RefusedError,
     StaleModelError,
-    UnknownPeerError,
     UnsupportedRequestError,
 )
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.reporting.terminal import comparison_lines
 from dfl_unlearn.tracing.exact_influence import leave_out, track_influence
+from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 from dfl_unlearn.unlearning.contracts import unlearners
-from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.requests.adoption_and_recovery import run_recovery_rounds
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
@@ -436,10 +435,11 @@ def test_what_is_heuristic_stays_so_while_peers_are_pending():
     assert Certificate.from_json(certificate.to_json()) == certificate
 
 
-def test_an_owner_that_left_cannot_ask():
+def test_an_owner_that_left_is_forgotten_by_the_others():
     run = ring(6, plan_of((3, 0, "leave")))
-    with pytest.raises(UnknownPeerError, match="peer 0, which had left"):
-        unlearn(run, asked(), NewtonFisher())
+    outcome = unlearn(run, asked(), NewtonFisher())
+    assert outcome.status == "complete"
+    assert all(0 not in (one.source, one.target) for one in outcome.messages)
 
 
 def test_an_owner_that_leaves_before_the_release_is_refused():
@@ -475,7 +475,7 @@ def test_retraining_starts_when_all_were_told_and_names_who_left():
 @pytest.mark.parametrize(
     ("protocol", "match"),
     [
-        (FineTune(), "use newton-fisher, rr-du or retrain"),
+        ("noisy-fine-tune", "whose ε has no proof for them; use retrain"),
         (NewtonFisher(scope="view_joint", curvature="local"), "scope: must be 'joint'"),
         (NewtonFisher(dissemination="gossip_average"), "set dissemination='tree'"),
         (RrDu(dissemination="gossip_average"), "set dissemination='tree'"),
@@ -504,13 +504,14 @@ def test_every_protocol_is_made_for_faults_or_refused(name):
     whole = getattr(unlearners.build(name), "kinds", None) == {"peer"}
     run = ring(6, plan_of(models=[MessageLoss(p=0.1)]))
     protocol = unlearners.build(name)
-    if not getattr(protocol, "serves_faults", False):
-        with pytest.raises(UnsupportedRequestError, match="rr-du or retrain"):
+    if "network with faults" in (incompatibility_reasons(run.config)[name] or ""):
+        with pytest.raises(UnsupportedRequestError, match="use retrain"):
             unlearn(run, ForgetRequest.whole_peer(0) if whole else asked(), protocol)
         return
     outcome = unlearn(run, ForgetRequest.whole_peer(0) if whole else asked(), protocol)
     assert outcome.progress.missing == ()
-    assert outcome.certificate.status != "pending"
+    assert outcome.status == "complete"
+    assert not outcome.certificate or outcome.certificate.status != "pending"
 
 
 def test_an_audit_of_a_network_with_faults_is_refused():

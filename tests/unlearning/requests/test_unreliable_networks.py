@@ -81,7 +81,7 @@ def test_eleven_protocols_run_and_the_others_name_one_of_them(fault):
         outcome = unlearn(run, PEER, {"rr-du": TOKEN, "at-peer": "r2d"}.get(name, name))
         assert outcome.status == "complete"
         assert_respects_the_network(
-            outcome, replays=name in ("retrain", "short-retrain")
+            outcome, replays=name in ("retrain", "short-retrain", "at-peer")
         )
     assert all(why.endswith("use retrain") for why in reasons.values() if why)
 

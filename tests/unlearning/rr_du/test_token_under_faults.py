@@ -11,7 +11,6 @@ from oracles.softmax_objective import SoftmaxSamples
 
 from dfl_unlearn import NewtonFisher, RrDu, unlearn
 from dfl_unlearn.engine.failures.plan import Delay, FaultPlan, MarkovChurn, MessageLoss
-from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.protocols.rr_du.token_route import sample_token_route
 from dfl_unlearn.unlearning.protocols.rr_du.walk_under_faults import TokenGenerations
@@ -225,11 +224,12 @@ def test_no_hop_restarts_once_the_requester_has_left():
     assert 0 in outcome.pending
 
 
-def test_a_requester_that_is_gone_before_the_noised_start_is_refused():
+def test_a_requester_that_is_gone_before_the_noised_start_stays_pending():
     run = ring(6, plan_of((4, 0, "down"), patience=20))
-    with pytest.raises(RefusedError, match="peer 0, one that was down for 20 rounds"):
-        unlearn(run, asked(), WALK)
-    assert len(run.ledger.entries) == 0
+    outcome = unlearn(run, asked(), WALK)
+    assert outcome.pending == (0,)
+    assert outcome.certificate.status == "pending"
+    assert 0 not in outcome.trace["holder"]
 
 
 def test_where_everybody_who_held_the_token_has_left_nobody_is_corrected():

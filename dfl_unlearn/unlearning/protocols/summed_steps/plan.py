@@ -23,7 +23,13 @@ from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     step_work,
 )
 
-EARLIER_STEPS = ("growing_passes", "initial_sizes", "short_for_many_classes")
+EARLIER_STEPS = (
+    "growing_passes",
+    "initial_sizes",
+    "short_for_many_classes",
+    "one_reach",
+)
+_REACH, _TRANSFORMER_REACH = 2.5, 1.0  # long steps saturate a transformer's attention
 _OF_TIME, _OF_GRADIENTS = 0.3, 0.22  # the shares of retraining's costs to spend
 _SHORT, _LONG = 20, 90  # the least steps after up to ``_USUAL`` steps of training
 _USUAL = {_SHORT: 300, _LONG: 600}
@@ -59,6 +65,15 @@ class StepPlan:
         affordable = max(each - algebra, each / 2)
         batch_size = min(affordable, min(1.0, passes / steps) * samples)
         return cls(steps=steps, batch_size=max(_LEAST_BATCH, int(batch_size)))
+
+
+def reach(model: FlatModel, earlier: Sequence[str]) -> float:
+    """Return the multiple of its size by which independent steps would move a layer."""
+    parts = nn.MultiheadAttention | nn.LayerNorm | nn.RMSNorm
+    is_transformer = any(isinstance(layer, parts) for _, layer in model.modules())
+    return (
+        _TRANSFORMER_REACH if is_transformer and "one_reach" not in earlier else _REACH
+    )
 
 
 def send_step(transport: Transport, run: TrainedRun, root: int) -> None:

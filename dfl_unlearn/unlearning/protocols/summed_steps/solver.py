@@ -14,13 +14,16 @@ from dfl_unlearn.unlearning.batch_gradients import BatchGradients, Rows
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import NO_AUGMENTATION
 from dfl_unlearn.unlearning.context import ProtocolContext
-from dfl_unlearn.unlearning.protocols.summed_steps.plan import StepPlan, send_step
+from dfl_unlearn.unlearning.protocols.summed_steps.plan import (
+    StepPlan,
+    reach,
+    send_step,
+)
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     OrthogonalSteps,
     step_work,
 )
 
-_REACH = 2.5  # S independent steps move a layer by this multiple of its initial norm
 _GOLDEN = (math.sqrt(5) - 1) / 2
 _DECAY = 0.7  # the last share of the steps, in which their size falls to 0
 
@@ -39,7 +42,7 @@ def train_by_summed_steps(
     retained = np.flatnonzero(weights)
     ends = weights[retained].cumsum() / weights.sum()
     rule = OrthogonalSteps(model, params, by_fan_in="initial_sizes" not in earlier)
-    algebra = step_work(model)
+    algebra, distance = step_work(model), reach(model, earlier)
     crops = None if NO_AUGMENTATION in earlier else peers.rng.child(request.request_id)
     peers.transport.announce(root)
     for step in counted(range(plan.steps), "summed steps", "steps"):
@@ -60,7 +63,7 @@ def train_by_summed_steps(
         _check_finite(gradient, step)
         # 3. The root computes the step, and sends it down.
         decay = min(1.0, (1 - step / plan.steps) / _DECAY)
-        rule.step_(params, gradient, decay * _REACH / math.sqrt(plan.steps))
+        rule.step_(params, gradient, decay * distance / math.sqrt(plan.steps))
         peers.compute(np.array([len(own) for own in shares], np.float64))
         send_step(peers.transport, run, root)
         peers.compute({root: algebra})
