@@ -25,7 +25,7 @@ from users_models import TASKS
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import NumericalError
 
-TUNING_SEED, SEEDS = 70, (71, 72, 73)
+TUNING_SEED, SEEDS = 70, (81, 82, 83)
 COSTS = {
     "gradients": "gradient_evaluations",
     "bytes": "payload_bytes",

@@ -40,12 +40,14 @@ def auc(scores_members: ArrayLike, scores_nonmembers: ArrayLike) -> NDArray[np.f
         )
     if np.isnan(members).any() or np.isnan(others).any():
         raise NumericalError("scores: must not be NaN, got NaN; check the model's loss")
-    k, pairs = members.shape[-1], members.shape[-1] * others.shape[-1]
-    both = np.concatenate([members, others], axis=-1)
-    order = np.argsort(both, axis=-1, kind="stable")
-    ranks = _twice_average_ranks(np.take_along_axis(both, order, axis=-1))
-    twice = np.where(order < k, ranks, 0).sum(axis=-1)
-    return np.asarray((twice - k * (k + 1)) / (2 * pairs))
+    ordered = np.sort(others, axis=-1)
+    twice = np.empty(members.shape[:-1], np.int64)
+    for row in np.ndindex(twice.shape):
+        # A lower non-member counts on both sides, and a tie on one.
+        below = ordered[row].searchsorted(members[row], "left")
+        up_to = ordered[row].searchsorted(members[row], "right")
+        twice[row] = below.sum() + up_to.sum()
+    return np.asarray(twice / (2 * members.shape[-1] * others.shape[-1]))
 
 
 def auc_standard_error(
@@ -122,23 +124,6 @@ def round_up(value: float, digits: int = 6) -> float:
     """
     rounded = Context(prec=digits, rounding=ROUND_CEILING).create_decimal(repr(value))
     return float(Decimal(rounded))
-
-
-def _twice_average_ranks(ordered: NDArray[np.float64]) -> NDArray[np.int64]:
-    """Return twice the tie-averaged ranks (from 1) of rows sorted along the last axis.
-
-    Tied values receive the mean of their first and last rank.
-    """
-    size = ordered.shape[-1]
-    places = np.broadcast_to(np.arange(size), ordered.shape)
-    starts = np.ones(ordered.shape, dtype=bool)
-    starts[..., 1:] = ordered[..., 1:] != ordered[..., :-1]
-    ends = np.ones(ordered.shape, dtype=bool)
-    ends[..., :-1] = starts[..., 1:]
-    first = np.maximum.accumulate(np.where(starts, places, 0), axis=-1)
-    last = np.where(ends, places, size)[..., ::-1]
-    last = np.minimum.accumulate(last, axis=-1)[..., ::-1]
-    return np.asarray(first + last + 2, dtype=np.int64)
 
 
 def format_count(value: float) -> str:

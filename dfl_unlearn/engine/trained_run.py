@@ -157,6 +157,7 @@ class TrainedRun:
             vector; such runs keep producing the results of that version.
         joins: The peers that joined after training began, oldest first. ``topology``
             and ``data`` include them.
+        execution: Where retraining and long gossip run during an attempt; else None.
 
     Example:
         >>> from dfl_unlearn import PeerData, simulate
@@ -185,6 +186,7 @@ class TrainedRun:
     refusals: Refusals = field(default_factory=Refusals, compare=False)
     keyed: bool = True
     joins: tuple[Join, ...] = ()
+    execution: ExecutionConfig | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:
         """Fix the noise of private training, and tell the ledger whose it is."""

@@ -51,6 +51,11 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor, as_logits
 from dfl_unlearn.evaluation.metrics import SETS, Metric, MetricInfo, SetName, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
+from dfl_unlearn.evaluation.peer_sample import (
+    MOST_UNSAMPLED,
+    RETAIN_ROWS,
+    SAMPLED_METRICS,
+)
 from dfl_unlearn.evaluation.run_description import describe_replicate_settings
 from dfl_unlearn.evaluation.tables.metric_table import (
     COLUMNS,
@@ -62,6 +67,7 @@ from dfl_unlearn.evaluation.tables.metric_table import (
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE, validate_row
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.offloading import offloaded
+from dfl_unlearn.models.sequential.batched_prediction import softmax_regression_losses
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.spread_scores import (
     FRONT_TIME,
@@ -74,8 +80,6 @@ from dfl_unlearn.unlearning.summary_scores import held_out_samples
 
 CACHE_BYTES = 2**30
 """Cache limit of one view, for all its models; predictions beyond it are recomputed."""
-RETAIN_ROWS = 10_000
-"""Maximum number of retain samples evaluated; more are subsampled evenly."""
 
 _SHARED_BYTES = CACHE_BYTES // 8  # subsets of larger predictions are recomputed
 _KEPT_BYTES = CACHE_BYTES // 4  # between two calls of a ``SharedEvaluation``
@@ -184,6 +188,7 @@ class EvaluationView:
         holdout: Test samples, which no peer trained on.
         world: Selects ``state``: ``before``, ``after`` or ``reference``.
         peer: The only peer evaluated, or None for all peers; see ``only``.
+        sample: The only peers evaluated, or () for all peers; see ``sampled``.
         cache: Cached predictions, shared with the views that ``at`` returns.
         influence: The requester's influence, if an experiment has measured it.
 
@@ -208,6 +213,7 @@ class EvaluationView:
     holdout: TensorBatch
     world: World = "after"
     peer: int | None = None
+    sample: tuple[int, ...] = ()
     cache: Cache = field(default_factory=Cache, repr=False)
     influence: SpreadScores | None = field(default=None, repr=False)
 
@@ -247,13 +253,13 @@ class EvaluationView:
     @property
     def n(self) -> int:
         """Number N of evaluated peers."""
-        return self.data.n if self.peer is None else 1
+        return (len(self.sample) or self.data.n) if self.peer is None else 1
 
     @cached_property
     def members(self) -> list[int]:
         """Indices of the remaining peers; a departing peer is never counted."""
-        if self.peer is not None:
-            return [0]
+        if self.peer is not None or self.sample:
+            return list(range(self.n))
         peers = self.outcome.topology.members.tolist()
         return [peer for peer in peers if peer not in self.outcome.departed]
 
@@ -356,18 +362,20 @@ class EvaluationView:
             A view with N = 1 and a separate cache.
         """
         self.data.check_peer(peer)
+        return self._of_rows(slice(peer, peer + 1), peer=peer, cache=Cache())
 
-        def alone(state: PeerState) -> PeerState:
-            return PeerState(params=state.params[peer : peer + 1], round=state.round)
+    def sampled(self, peers: tuple[int, ...]) -> "EvaluationView":
+        """Return the view of some remaining peers, for ``SAMPLED_METRICS``.
 
-        return replace(
-            self,
-            before=alone(self.before),
-            after=alone(self.after),
-            reference=None if self.reference is None else alone(self.reference),
-            peer=peer,
-            cache=Cache(),
-        )
+        Its cache must serve no view of other peers.
+        """
+        return self._of_rows(list(peers), sample=peers)
+
+    def _of_rows(self, rows: slice | list[int], **changes: Any) -> "EvaluationView":
+        for world, state in self._states().items():
+            if state is not None:
+                changes[world] = PeerState(params=state.params[rows], round=state.round)
+        return replace(self, **changes)
 
     def rows(self, name: SetName) -> TensorBatch:
         """Return the samples of a set; every peer is evaluated on all of them.
@@ -502,6 +510,14 @@ class EvaluationView:
                 "metric: needs the loss of single samples, got one that only compares "
                 "the samples of a batch; use parameter-distance, or the test score"
             )
+        stack = model.perceptron if self.n > MOST_UNSAMPLED else None
+        if (
+            stack is not None
+            and len(stack.layers) == 1
+            and stack.loss == "cross-entropy"
+        ):
+            features = as_float_inputs(batch.inputs, params.dtype).flatten(1)
+            return softmax_regression_losses(stack, params, features, batch.labels)
         out = torch.empty(self.n, len(batch), dtype=torch.float64)
         if model.reads_texts:  # its outputs are the losses
             for rows, losses in self.predictions(batch):
@@ -683,6 +699,8 @@ class EvaluationView:
         outputs = self.n * len(whole) * self._outputs
         if name is None or outputs * self.state.params.itemsize > _SHARED_BYTES:
             return None
+        if self.n > MOST_UNSAMPLED and 4 * len(batch) < len(whole):
+            return None  # no other metric may need the whole set at so many peers
         found = torch.cat([given[0][peers] for _, given in self.blocks(name)], dim=1)
         return found[:, batch.index] if isinstance(batch, Subset) else found
 
@@ -768,49 +786,64 @@ class SharedEvaluation:
     Predictions are kept for later metrics, as far as they fit into ``_KEPT_BYTES``.
     """
 
-    def __init__(self, outcomes: Sequence[Outcome]) -> None:
-        """Group the outcomes that share their original and retrained models."""
-        self._outcomes = outcomes
+    def __init__(
+        self,
+        outcomes: Sequence[Outcome],
+        peers: tuple[int, ...] = (),
+        named: Sequence[str] = (),
+    ) -> None:
+        """Group the outcomes that share their original and retrained models.
+
+        With ``peers``, those ``SAMPLED_METRICS`` that are not ``named`` use only these.
+        """
+        self._outcomes, self._peers = outcomes, peers
+        sampled = SAMPLED_METRICS.difference(named) if peers else ()
+        self._sampled = set(filter(registry.is_built_in, sampled))
         self._groups: list[list[int]] = []
         for k, outcome in enumerate(outcomes):
             if k == 0 or not _share_run_and_request(outcomes[k - 1], outcome):
                 self._groups.append([])
             self._groups[-1].append(k)
         self._rows: list[dict[str, list[Mapping[str, Any]]]] = [{} for _ in outcomes]
-        self._kept: dict[tuple[str, int], Entries] = {}
+        self._kept: dict[tuple[object, ...], Entries] = {}
 
     def tables(self, metrics: Iterable[str] | None = None) -> tuple[ResultsTable, ...]:
         """Return each outcome's rows of the metrics that apply; None: the defaults."""
         names = _default_metric_names() if metrics is None else dict.fromkeys(metrics)
         missing = [m for m in names if any(m not in rows for rows in self._rows)]
-        if missing:
-            self._measure(missing)
+        if complete := [name for name in missing if name not in self._sampled]:
+            self._measure(complete, ())
+        if sampled := [name for name in missing if name in self._sampled]:
+            self._measure(sampled, self._peers)
         return tuple(
             ResultsTable._from_validated(row for name in names for row in rows[name])
             for rows in self._rows
         )
 
     @reusing_data()
-    def _measure(self, names: Sequence[str]) -> None:
+    def _measure(self, names: Sequence[str], peers: tuple[int, ...]) -> None:
         with phase("evaluating", len(self._outcomes), unit="protocols") as progress:
             for number, group in enumerate(self._groups):
                 cache = Cache()
-                cache.restore(self._kept.pop(("group", number), {}), common=True)
+                cache.restore(self._kept.pop(("group", number, peers), {}), common=True)
                 for k in group:
-                    self._measure_outcome(k, names, cache)
+                    self._measure_outcome(k, names, peers, cache)
                     progress.advance()
-                self._keep(("group", number), cache.common())
+                self._keep(("group", number, peers), cache.common())
 
-    def _measure_outcome(self, k: int, names: Sequence[str], cache: Cache) -> None:
-        cache.restore(self._kept.pop(("outcome", k), {}))
+    def _measure_outcome(
+        self, k: int, names: Sequence[str], peers: tuple[int, ...], cache: Cache
+    ) -> None:
+        cache.restore(self._kept.pop(("outcome", k, peers), {}))
         view = replace(EvaluationView.of(self._outcomes[k]), cache=cache)
+        view = view.sampled(peers) if peers else view
         rows: dict[str, list[Mapping[str, Any]]] = {name: [] for name in names}
         for row in _evaluate_view(view, (), WORLDS, None, names).rows:
             rows[row["metric"]].append(row)
         self._rows[k] |= rows
-        self._keep(("outcome", k), cache.keep_common())
+        self._keep(("outcome", k, peers), cache.keep_common())
 
-    def _keep(self, key: tuple[str, int], entries: Entries) -> None:
+    def _keep(self, key: tuple[object, ...], entries: Entries) -> None:
         if sum(map(_size, (entries, *self._kept.values()))) <= _KEPT_BYTES:
             self._kept[key] = entries
 
@@ -894,7 +927,7 @@ def _row_templates(view: EvaluationView) -> tuple[Row, list[Row]]:
         "settings": format_settings(outcome.protocol),
         "run": describe_replicate_settings(run, view.request),
     }
-    hops = [NETWORK] * view.n  # an empty request has no requester
+    hops = [NETWORK] * view.data.n  # an empty request has no requester
     if not view.request.is_nothing:
         hops = view.topology.hops(view.request.requester).tolist()
     names = peer_labels(view.topology.labels)
@@ -902,7 +935,7 @@ def _row_templates(view: EvaluationView) -> tuple[Row, list[Row]]:
         del common["settings"]
     return common, [
         {"peer": i, "hop": hops[i]} | ({"name": names[i]} if names[i] else {})
-        for i in view.members
+        for i in view.sample or view.members
     ]
 
 

@@ -16,6 +16,7 @@ from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.training.loop import started_once
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     ProtocolCrashError,
@@ -109,7 +110,7 @@ class ProtocolComparison(ExportableTable, ResultsView):
 
     @cached_property
     def _comparison_table(self) -> ComparisonTable:
-        return comparison_tables(self)[0]
+        return comparison_tables(self.displayed)[0]
 
     @property
     def headline(self) -> str:
@@ -153,7 +154,7 @@ class ProtocolComparison(ExportableTable, ResultsView):
         """
         import pandas as pd
 
-        side = self._comparison_table
+        side = comparison_tables(self)[0]
         records = [
             {"protocol": row.method}
             | {c.metric: row.scores.get(c.metric, math.nan) for c in side.columns}
@@ -216,11 +217,12 @@ class ProtocolComparison(ExportableTable, ResultsView):
             )
         attack = attack_for(self.outcomes[0])
         also += (attack,) * bool(also)
-        table = comparison_tables(self, also=(*_LOSSES, *also))[0]
+        view = self.displayed if metrics is None else self
+        table = comparison_tables(view, also=(*_LOSSES, *also))[0]
         attacked = all(attack in row.scores for row in table.rows)
         if also and (metrics is not None or not attacked):  # else it is not shown
             also += LOSS_ATTACK, REFERENCE_ATTACK
-            table = comparison_tables(self, also=(*_LOSSES, *dict.fromkeys(also)))[0]
+            table = comparison_tables(view, also=(*_LOSSES, *dict.fromkeys(also)))[0]
         table = replace(table, notes=(*table.notes, *notes))
         missing = [
             Row(method=r.protocol, world="after", cells={}, runs=0, reason=_reason(r))
@@ -315,7 +317,11 @@ def compare(
             )
         else:
             applicable.append(protocol)
-    with showing_progress(execution.progress), phase("comparing"):
+    with (
+        showing_progress(execution.progress),
+        phase("comparing"),
+        started_once(execution),
+    ):
         outcomes, later = try_protocols_on_requests(
             run,
             [one],

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
-from dfl_unlearn._core.progress import showing_progress
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -139,8 +138,8 @@ def try_protocols_on_requests(
             # It doubles as the reference. Stored outcomes keep the requested order.
             tell(f"request {request.request_id}: unlearning with retrain")
             unaffordable = suppress(PrivacyBudgetExceededError)  # reported below
-            with showing_progress(execution.progress), unaffordable:
-                before = [unlearn(run, request, Retrain())]
+            with unaffordable:
+                before = [unlearn(run, request, Retrain(), execution=execution)]
                 retrained = before[0].reference
         for protocol in protocols:
             name = label_of(protocol)
@@ -162,7 +161,6 @@ def try_protocols_on_requests(
             tell(f"request {request.request_id}: unlearning with {name}")
             try:
                 with (
-                    showing_progress(execution.progress),
                     allowing_cached_references(occasion),
                     sharing_corrections(folder, index),
                 ):
@@ -172,6 +170,7 @@ def try_protocols_on_requests(
                         protocol,
                         reference=retrained if reference and retrained else False,
                         folder=folder,
+                        execution=execution,
                     )
             except Exception as error:
                 if not (

@@ -81,7 +81,7 @@ def report_page(
         return sweep_page(view, folder=folder)
     if isinstance(view, AppView):
         return app_page(view)
-    return run_page(view, also)
+    return run_page(view.displayed, also)
 
 
 forward_moved_names(__name__)

@@ -269,7 +269,7 @@ def retrain(
     Returns:
         The retrained run, without a folder.
     """
-    execution = execution if execution is not None else ExecutionConfig(progress=True)
+    execution = execution or run.execution or ExecutionConfig(progress=True)
     retraining_memory(run, execution).check(allow_large=execution.allow_large)
     config = replace(
         run.config,

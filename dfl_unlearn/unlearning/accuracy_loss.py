@@ -122,7 +122,8 @@ class _LossCheck:
     def _reaches_consensus(self) -> bool:
         """Whether the protocol gave one model to peers that had different ones."""
         before, after = (
-            float((rows - rows[0]).norm()) for rows in (self._before, self._corrected)
+            math.hypot(*(float(row.dist(rows[0])) for row in rows))
+            for rows in (self._before, self._corrected)
         )
         return after < _CONSENSUS * before and self._run.model.mix_block is None
 

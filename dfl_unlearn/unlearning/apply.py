@@ -2,16 +2,18 @@
 
 import logging
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.progress import phase
+from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.accounting.certificate import Certificate, with_condition
 from dfl_unlearn.accounting.ledger.entries import Attempt
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -24,7 +26,11 @@ from dfl_unlearn.engine.failures.absent_owners import announcer
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
-from dfl_unlearn.engine.training.memory_estimate import retraining_memory
+from dfl_unlearn.engine.training.loop import started_once
+from dfl_unlearn.engine.training.memory_estimate import (
+    retraining_memory,
+    skip_memory_checks,
+)
 from dfl_unlearn.engine.training.pausable_stopwatch import read_work_clock
 from dfl_unlearn.engine.training.round_observer import observing_rounds
 from dfl_unlearn.errors import (
@@ -82,6 +88,7 @@ from dfl_unlearn.unlearning.declared_reads import (
 )
 from dfl_unlearn.unlearning.empty_request import empty_request_outcome, held_out_outcome
 from dfl_unlearn.unlearning.pairwise_privacy_note import with_pairwise_exposure
+from dfl_unlearn.unlearning.protocol_memory import protocol_memory
 from dfl_unlearn.unlearning.recovery_curve import RecoveryRecorder
 from dfl_unlearn.unlearning.release_descent import check_released
 from dfl_unlearn.unlearning.request_screening import Screening, add_screening_advice
@@ -122,7 +129,6 @@ _REFITTED = (
 )
 
 
-@phase("unlearning")
 def unlearn(
     run: TrainedRun,
     request: ForgetRequest | Sequence[ForgetRequest],
@@ -133,6 +139,7 @@ def unlearn(
     screening: Screening | None = None,
     keep_checkpoints: bool = False,
     folder: str | Path | None = None,
+    execution: ExecutionConfig | None = None,
 ) -> Outcome:
     """Remove a forget set from the models of a trained run.
 
@@ -165,6 +172,8 @@ def unlearn(
             before anything is released. None keeps everything in memory. An interrupted
             attempt in the folder is resumed with the same noise and spends its budget
             once.
+        execution: Where retraining, the reference and long gossip run. It changes no
+            result, and its ``max_wall_s`` does not apply.
 
     Returns:
         The outcome (of the last request).
@@ -172,8 +181,8 @@ def unlearn(
     Raises:
         DflUnlearnError: Base class of the errors below. For a list, ``error.outcomes``
             holds the outcomes of the requests before the one that failed.
-        ResourceError: If the reference would not fit into memory, unless called within
-            ``engine.training.memory_estimate.skip_memory_checks``.
+        ResourceError: If the protocol or the reference would not fit into memory,
+            unless ``execution.allow_large`` is set.
         InvalidForgetSetError: If a request does not fit the data, or several cannot
             be coalesced.
         UnsupportedRequestError: If the protocol does not support this kind of request.
@@ -196,6 +205,8 @@ def unlearn(
     validate.of_type(bool, coalesce=coalesce, keep_checkpoints=keep_checkpoints)
     if screening is not None:
         validate.of_type(Screening, screening=screening)
+    execution = execution or run.execution or ExecutionConfig(progress=True)
+    validate.of_type(ExecutionConfig, execution=execution)
     run = reloaded_after_erasure(run, folder) if folder else reloaded_if_possible(run)
     labels = run.topology.labels
     warned = warn_of_ambiguities(asked, labels, run.data)
@@ -213,6 +224,31 @@ def unlearn(
             "reference: must be True or False for several requests, got a run; each "
             "request has a reference of its own"
         )
+    attempt = partial(
+        _UnlearningAttempt,
+        reference=reference,
+        screening=screening,
+        keep_checkpoints=keep_checkpoints,
+        execution=replace(execution, max_wall_s=None),
+    )
+    with (
+        showing_progress(execution.progress),
+        phase("unlearning"),
+        started_once(execution),
+        skip_memory_checks(execution.allow_large),
+    ):
+        outcome = _execute_in_order(run, requests, protocol, attempt, folder)
+    return replace(outcome, notes=(*warned, *outcome.notes)) if warned else outcome
+
+
+def _execute_in_order(
+    run: TrainedRun,
+    requests: Sequence[ForgetRequest],
+    protocol: UnlearningProtocol,
+    attempt: Callable[..., "_UnlearningAttempt"],
+    folder: str | Path | None,
+) -> Outcome:
+    """Execute each request on the previous one's outcome, and return the last."""
     done: list[Outcome] = []
     for number, one in enumerate(requests):
         try:
@@ -223,9 +259,7 @@ def unlearn(
                 outcome = held_out_outcome(run, one, protocol)
             else:
                 resolved = one.resolve(run.data)
-                outcome = _UnlearningAttempt(
-                    run, resolved, protocol, reference, screening, keep_checkpoints
-                ).execute(folder)
+                outcome = attempt(run, resolved, protocol).execute(folder)
         except DflUnlearnError as error:
             error.outcomes = tuple(done)
             raise
@@ -233,10 +267,10 @@ def unlearn(
         left = len(requests) - number - 1
         if left and outcome.status == "held_for_review":
             note = f"{left} later requests in the list were not executed"
-            return replace(outcome, notes=(*warned, note, *outcome.notes))
+            return replace(outcome, notes=(note, *outcome.notes))
         if left:
             run = outcome.as_run()
-    return replace(outcome, notes=(*warned, *outcome.notes)) if warned else outcome
+    return outcome
 
 
 def _held_out_request(
@@ -300,6 +334,7 @@ class _UnlearningAttempt:
     reference: bool | TrainedRun = False
     screening: Screening | None = None
     keep_checkpoints: bool = False
+    execution: ExecutionConfig | None = None
     identity: Attempt | None = None
     storage: "OutcomeFolder | None" = None
     replays: bool = False
@@ -367,10 +402,11 @@ class _UnlearningAttempt:
         charge_samples_read(trial, request_event(run, protocol), request.request_id)
         if self.screening is not None:
             self.screening.check(run, request, protocol)
+        protocol_memory(run, protocol).check()
         if isinstance(self.reference, TrainedRun):
             check_reference_peers(run, request, self.reference)
         elif self.reference:
-            retraining_memory(run, ExecutionConfig()).check()
+            retraining_memory(run, self.execution or ExecutionConfig()).check()
 
     @contextmanager
     def open_ledger(self, folder: "RunFolder | None") -> Iterator[PrivacyLedger]:
@@ -422,7 +458,8 @@ class _UnlearningAttempt:
         """Run and time the protocol on a guarded copy of the run; check its result."""
         protocol, name = self.protocol, unlearners.name_of(self.protocol)
         guard = pre_release_message_guard(ledger, self.request, protocol)
-        run = visible_to(protocol, self.scaled.replaced(ledger=ledger, guard=guard))
+        run = self.scaled.replaced(ledger=ledger, guard=guard, execution=self.execution)
+        run = visible_to(protocol, run)
         if support_of(protocol).reads is None and has_plain_settings(protocol):
             run = WatchedRun.of(run)
         # Stored choices stay. An earlier release stored only some, or none.
@@ -436,7 +473,7 @@ class _UnlearningAttempt:
             outcome = replace(outcome, protocol=protocol, chosen=chosen)
         cost = replace(outcome.cost, wall_seconds=read_work_clock() - began)
         outcome = replace(outcome, reads=frozenset(WatchedRun.opened(run)[1]) or None)
-        bad = ~outcome.state.params.isfinite().all(dim=1)
+        bad = ~torch.stack(outcome.state.params.aminmax(dim=1)).isfinite().all(dim=0)
         if bool(bad.any()):
             raise NumericalError(
                 f"peer {int(bad.nonzero()[0])} became non-finite in {name}; nothing of "
@@ -506,7 +543,10 @@ class _UnlearningAttempt:
         retained = without_departed_peer_data(after, left).data
         run = without_departing_peer(self.run, self.request)
         retrained = retrain_cached(
-            run.on_remaining_graph(self.request), retained, absent=outcome.departed
+            run.on_remaining_graph(self.request),
+            retained,
+            execution=self.execution,
+            absent=outcome.departed,
         )
         return replace(outcome, reference=retrained)
 

@@ -7,7 +7,7 @@ difference in rounding, so their attempts are repeated within ``earlier_arithmet
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import cached_property
+from functools import cached_property, reduce
 
 import numpy as np
 import torch
@@ -40,6 +40,7 @@ Rows = NDArray[np.int64]
 
 _CPU = torch.device("cpu")
 _ONE = np.ones(1)
+_MOST_PARTS, _LEAST_PART = 8, 64  # a part's samples
 _CLIPPED_ROWS = 64  # samples whose gradients are in memory at once
 _EARLIER: ContextVar[bool] = ContextVar("earlier arithmetic", default=False)
 
@@ -147,6 +148,23 @@ class BatchGradients:
             total += self._sum(row, *self._samples(some))
         return total.to(params) / len(rows)
 
+    def mean_in_parts(self, params: Tensor, rows: Rows) -> Tensor:
+        """Return ``mean`` up to rounding, on the threads of the compiled kernel.
+
+        The parts and the order of their sum depend only on the number of samples.
+        """
+        count = min(_MOST_PARTS, len(rows) // _LEAST_PART)
+        if not self.compiled or count < 2:
+            return self.mean(params, rows)
+        self._on_read(rows)
+        count = 1 << (count.bit_length() - 1)  # a power of two suits most machines
+        index = np.resize(rows, (count, -(-len(rows) // count)))
+        is_sample = np.arange(index.size).reshape(index.shape) < len(rows)
+        batch, ones = Batch(index, is_sample / len(rows)), np.ones(count)
+        thetas, gradients = self._parts[:, :count]
+        self._in_c.steps(thetas.copy_(params), [batch], ones, ones, gradients.zero_())
+        return reduce(Tensor.add_, gradients).to(params, copy=True)
+
     def adam_step_(
         self, slots: Sequence[Tensor], rows: Rows, *, rate: float, weight: float
     ) -> None:
@@ -242,6 +260,11 @@ class BatchGradients:
         return torch.empty(self._model.size, dtype=self.dtype, device=self.device)
 
     @cached_property
+    def _parts(self) -> Tensor:
+        """The parameters and the gradient of each part of a batch."""
+        return torch.empty(2, _MOST_PARTS, self._model.size, dtype=self.dtype)
+
+    @cached_property
     def _kernel(self) -> PeerGradient | None:
         run, model = self._run, self._model
         if not self.uses_kernels or type(model) is not FlatModel or model.coupling:
@@ -259,7 +282,12 @@ class BatchGradients:
         program = require_compiled_program(self._model, store.inputs)
         rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.5, clip_norm=None)
         return CompiledKernel(
-            program, rule, inputs=store.inputs, labels=store.labels, dtype=self.dtype
+            program,
+            rule,
+            inputs=store.inputs,
+            labels=store.labels,
+            dtype=self.dtype,
+            threads=min(self._run.config.threads, _MOST_PARTS),
         )
 
     @cached_property

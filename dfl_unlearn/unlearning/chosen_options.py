@@ -41,7 +41,8 @@ _LAST_RELEASE = {
     NO_AUGMENTATION: VERSION_0_5,
     "growing_passes": VERSION_0_5,
     "initial_sizes": VERSION_0_5,
-    "one_reach": VERSION_0_5,
+    "long_steps": VERSION_0_5,
+    "undivided_batch": VERSION_0_5,
     "short_for_many_classes": VERSION_0_5,
 }
 """The last release that took each of the ``earlier_steps``."""

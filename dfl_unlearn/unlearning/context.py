@@ -343,6 +343,7 @@ class ProtocolContext:
         *,
         how: Dissemination = "tree",
         nbytes: int | None = None,
+        shared: bool = False,
     ) -> Tensor:
         """Send a value to all peers; with ``serves_faults``, only the corrected model.
 
@@ -352,6 +353,7 @@ class ProtocolContext:
             kind: Its name in the message log.
             how: See ``Transport.broadcast``.
             nbytes: Its size, if it is sent in another dtype.
+            shared: Whether the result may be a view of the value, to save memory.
 
         Returns:
             What each peer holds, shape ``(N, ...)``.
@@ -365,6 +367,8 @@ class ProtocolContext:
         draws = self.rng.numpy("walk", who=source, request=name, draw=1)
         self.transport.broadcast(source, kind, nbytes or value.nbytes, how, draws)
         held = torch.from_numpy(multiples_after_broadcast(network, source, how))
+        if shared and bool((held == 1).all()):
+            return value.expand(network.n, *value.shape)
         return held.to(value).reshape(-1, *[1] * value.ndim) * value
 
     def certify(

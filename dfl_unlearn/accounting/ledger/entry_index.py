@@ -64,7 +64,12 @@ class EntryIndex:
                 f"noise stream: must belong to one release, got {new.stream} for "
                 f"{new.release_id} after {shared}; omit release_id to draw fresh noise"
             )
-        for old in self.entries_of_release(new.release_id):
+        # A release's entries agree in stream and noise, so its first stands for all.
+        first_at = self._of_release.get(new.release_id, ())[:1]
+        owned = self.entries_of_owner(new.owner)
+        earlier = [self.entries[at] for at in first_at]
+        earlier += [old for old in owned if old.release_id == new.release_id]
+        for old in earlier:
             if (
                 old.stream != new.stream
                 or _noise_parameters(old.mechanism) != _noise_parameters(new.mechanism)
@@ -73,7 +78,7 @@ class EntryIndex:
                 raise InvalidArgumentError(
                     mechanism_mismatch_message(old, new.mechanism)
                 )
-        first = next(iter(self.entries_of_owner(new.owner)), new).mechanism.adjacency
+        first = next(iter(owned), new).mechanism.adjacency
         if first != new.mechanism.adjacency:
             raise AdjacencyMismatchError(
                 f"cannot charge {new.owner} a {new.mechanism.adjacency!r} release "

@@ -224,7 +224,7 @@ class CompiledKernel(StoreKernel):
             places = rows + at, shares + at, masks[s].data_ptr() if masks else None
             taken[s] = _Batch(*places, *batch.index.shape, self._masked)
             at += 8 * batch.index.size
-        threads = len(self._work)
+        threads = min(len(self._work), max(len(batch.index) for batch in batches))
 
         def train(thread: int) -> None:
             given = self._model, self._work[thread].layers, rule, peers, taken

@@ -111,6 +111,8 @@ class RayBackend:
                 allow_remote=self._execution.ray_allow_remote,
             )
         )
+        if self._execution.engine == "ray":
+            session.warn_of_unused_workers(len(self._cut), self._execution.workers)
         self._ray = session.ray
         self._crew = WorkerPool(session, self._execution, setup.config.blas_threads)
         self._crew.resize(len(self._cut))

@@ -62,6 +62,7 @@ class RaySession:
         self._counted = 0.0
         self._missed = 0
         self._cause = ""
+        self._unused: set[tuple[int, int]] = set()
         self.track_processes(started)
         self._track_descendants()
 
@@ -101,6 +102,17 @@ class RaySession:
                     amount,
                     resource,
                 )
+
+    def warn_of_unused_workers(self, used: int, requested: int) -> None:
+        """Say once that a network has too few blocks for the requested workers."""
+        if used < requested and (used, requested) not in self._unused:
+            self._unused.add((used, requested))
+            _log.warning(
+                "workers: only %d of the %d requested are used, since each owns whole "
+                "blocks of peers; ask for fewer, or train with a smaller block_peers",
+                used,
+                requested,
+            )
 
     def is_alive(self) -> bool:
         """Return whether Ray is still usable."""

@@ -77,6 +77,7 @@ _BELOW = 67
 _SPACE = 100 * 10**6  # bytes for Ray's logs and spilled objects
 
 _open: list[RaySession] = []
+_lazy: list[tuple[ExitStack, int]] = []  # blocks that keep a session, and their CPUs
 _printing: list[tuple[Any, Any]] = []  # (Ray's module, its original print function)
 _prepared: list[bool] = []  # whether the environment was set before importing Ray
 Socket = tuple[str, int]
@@ -116,6 +117,26 @@ def ray_session(
             )
         yield _open[-1]
         return
+    with ExitStack() as own:
+        keeper, least = _lazy[0] if _lazy else (own, cpus)
+        yield keeper.enter_context(
+            _new_session(max(cpus, least), address, allow_remote)
+        )
+
+
+@contextmanager
+def lazy_ray_session(cpus: int) -> Iterator[None]:
+    """Keep the first ``ray_session`` within a block open until the block ends."""
+    with ExitStack() as keeper:
+        _lazy.append((keeper, cpus))
+        keeper.callback(_lazy.pop)
+        yield
+
+
+@contextmanager
+def _new_session(
+    cpus: int, address: str | None, allow_remote: bool
+) -> Iterator[RaySession]:
     address = address or _inherited_address(allow_remote=allow_remote)
     with _environment_context(address, allow_remote=allow_remote):
         home = None

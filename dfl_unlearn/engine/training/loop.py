@@ -3,7 +3,7 @@
 import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -19,6 +19,7 @@ from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.input_layout import with_one_input
 from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.available_resources import default_worker_count
 from dfl_unlearn.engine.backend import Backend, peek_state
 from dfl_unlearn.engine.backend_inputs import EngineSetup
 from dfl_unlearn.engine.blas_threads import limited_threads
@@ -84,6 +85,9 @@ from dfl_unlearn.rng import RngTree, noise_self_check
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 _log = logging.getLogger(__name__)
+
+LONG_GOSSIP = 20
+"""The least number of further rounds that repays sending the data to workers."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -452,10 +456,11 @@ def continue_under_faults(
         return state, 0
     config = continuation_config(run)
     spend_training_privacy_budget(run.ledger, config.private, rounds, first=state.round)
-    backend, rng = (
-        make_local_backend(config),
-        rng_after_request(run.rng, run.ledger, config.private),
-    )
+    backend = make_local_backend(config)
+    is_portable = type(backend) is Inline and config.device == "cpu"
+    if is_portable and run.execution is not None and rounds >= LONG_GOSSIP:
+        backend = backend_for(run.execution)
+    rng = rng_after_request(run.rng, run.ledger, config.private)
     setup = replace(
         run.setup, data=data, config=config, rng=rng, ahead=run.ahead, draws=draws
     )
@@ -524,6 +529,16 @@ def kept_open(execution: ExecutionConfig) -> Iterator[None]:
         allow_remote=execution.ray_allow_remote,
     ):
         yield
+
+
+def started_once(execution: ExecutionConfig) -> AbstractContextManager[None]:
+    """Act as ``kept_open``, but start Ray only when a run in the block needs it."""
+    if execution.engine == "inline":
+        return nullcontext()
+    from dfl_unlearn.engine.ray.runtime import lazy_ray_session
+
+    is_default = execution.engine == "auto" and execution.workers == 1
+    return lazy_ray_session(default_worker_count() if is_default else execution.workers)
 
 
 def backend_for(execution: ExecutionConfig) -> Backend:

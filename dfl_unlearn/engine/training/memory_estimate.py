@@ -157,10 +157,7 @@ def peak_training_memory(
     """
     config = with_storable_record_parts(config)
     state = data.n * model.size * config.item_size
-    single = set(scalar_slots(config.trainer))
-    slots = len(set(slot_names(config)) - single)
-    slots += len(stale_slot_names(config)) + (config.faults.own_checkpoints is not None)
-    mixed = len(set(config.trainer.mixed) - single)
+    slots, _ = _vectors_per_peer(config)
     kept = config.record.checkpoint_rounds(config.rounds, state)
     whole, left = state * (1 + slots), topology is not None and topology.left
     elsewhere = execution.engine == "ray" or config.device != "cpu"
@@ -207,11 +204,7 @@ def peak_training_memory(
                 name="initial states", nbytes=2 * state, remedy="common_init=True"
             )
         )
-    buffers = MemoryComponent(
-        name="the state in two buffers",
-        nbytes=state * (1 + slots + mixed),
-        remedy=_FEWER,
-    )
+    buffers = state_buffers_memory(data, model, config)
     work = MemoryComponent(
         name="batches and gradients of a chunk",
         nbytes=_chunk_bytes(data, model, config),
@@ -299,6 +292,28 @@ def _finalization_memory(
         nbytes=copies + inputs,
         remedy="record without 'training_residual'" if inputs > copies else _FEWER,
     )
+
+
+def state_buffers_memory(
+    data: PeerData, model: FlatModel, config: SimulationConfig
+) -> MemoryComponent:
+    """Return what any round of gossip needs."""
+    state = data.n * model.size * config.item_size
+    slots, mixed = _vectors_per_peer(config)
+    return MemoryComponent(
+        name="the state in two buffers",
+        nbytes=state * (1 + slots + mixed),
+        remedy=_FEWER,
+    )
+
+
+def _vectors_per_peer(config: SimulationConfig) -> tuple[int, int]:
+    """Return the number of vectors besides the model, and of those that are mixed."""
+    single = set(scalar_slots(config.trainer))
+    slots = len(set(slot_names(config)) - single)
+    slots += len(stale_slot_names(config)) + (config.faults.own_checkpoints is not None)
+    mixed = len(set(config.trainer.mixed) - single)
+    return slots, mixed
 
 
 def retraining_memory(run: TrainedRun, execution: ExecutionConfig) -> MemoryEstimate:

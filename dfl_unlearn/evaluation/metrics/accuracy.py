@@ -46,14 +46,24 @@ def test_accuracy_kept(view: EvaluationView) -> Tensor:
     Used in comparisons; equals ``test-accuracy`` unless this or an earlier request
     has unlearned an entire class.
     """
-    return _class_subset_accuracy(view, "test-accuracy-kept", forgotten=False)
+    view.check_task("test-accuracy-kept", classes=True)
+
+    def right(logits: Tensor, labels: Tensor) -> Tensor:
+        chosen = view.in_classes(labels, forgotten=False)
+        return (predicted_classes(logits) == labels) & chosen
+
+    share = len(view.test_rows(forgotten=False)) / len(view.rows("test"))
+    return view.average("test", right) / share
 
 
 @metrics.register("test-accuracy-gone")
 @measures(set="test", common=True, direction="retrained")
 def test_accuracy_gone(view: EvaluationView) -> Tensor:
     """Test accuracy on the classes that the request unlearns entirely."""
-    return _class_subset_accuracy(view, "test-accuracy-gone", forgotten=True)
+    view.check_task("test-accuracy-gone", classes=True)
+    tests = view.test_rows(forgotten=True)
+    classes = [predicted_classes(logits) for _, logits in view.predictions(tests)]
+    return (torch.cat(classes, dim=1) == tests.labels).double().mean(dim=1)
 
 
 @metrics.register("relative-gap")
@@ -126,19 +136,6 @@ def retain_metric(view: EvaluationView) -> Tensor:
 def forget_metric(view: EvaluationView) -> Tensor:
     """The model's own metric on the forget set."""
     return _metric(view, "forget", "forget-metric")
-
-
-def _class_subset_accuracy(
-    view: EvaluationView, metric: str, *, forgotten: bool
-) -> Tensor:
-    view.check_task(metric, classes=True)
-
-    def right(logits: Tensor, labels: Tensor) -> Tensor:
-        chosen = view.in_classes(labels, forgotten=forgotten)
-        return (predicted_classes(logits) == labels) & chosen
-
-    share = len(view.test_rows(forgotten=forgotten)) / len(view.rows("test"))
-    return view.average("test", right) / share
 
 
 def _accuracy(view: EvaluationView, rows: SetName, metric: str) -> Tensor:

@@ -67,4 +67,5 @@ def _negative_losses(
     """Yield the negative losses of both sides, cached across attacks."""
     for side, batch in enumerate(sides):
         key = ("losses", view.cached_as, matched, side)
-        yield -view.cache.get(key, partial(view.losses, batch)).numpy()
+        common = view.cached_as == "reference"  # retrain has the same models
+        yield -view.cache.get(key, partial(view.losses, batch), common=common).numpy()

@@ -22,7 +22,7 @@ from dfl_unlearn.models.flat import Segment
 
 _LOG_FLOOR = math.log(1e-12)  # so that one probability of 0 does not make KL infinite
 _KEPT_LOGITS = 2**16  # caching larger blocks would evict predictions
-_PEERS = 64  # rows converted to float64 at a time
+_AT_ONCE = 2**20  # numbers converted to float64 at a time
 
 
 @metrics.register("consensus-distance")
@@ -46,9 +46,9 @@ def parameter_distance(view: EvaluationView) -> Tensor:
     """
     reference = view.at("reference")
     ours, theirs = view.state.params, reference.state.params
-    parts = []
-    for start in range(0, view.n, _PEERS):
-        x, y = (p[start : start + _PEERS].double() for p in (ours, theirs))
+    parts, peers = [], max(1, _AT_ONCE // view.model.size)
+    for start in range(0, view.n, peers):
+        x, y = (p[start : start + peers].double() for p in (ours, theirs))
         x = _rescaled(x, view, reference)
         parts.append((x - y).norm(dim=1) / y.norm(dim=1))
     return torch.cat(parts)

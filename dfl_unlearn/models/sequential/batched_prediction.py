@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import embedding_bag
+from torch.nn.functional import cross_entropy, embedding_bag
 
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LinearStack
 
@@ -44,6 +44,24 @@ def peer_outputs_on_same_inputs(
                 hidden.relu_()
         parts.append(hidden)
     return torch.cat(parts)
+
+
+def softmax_regression_losses(
+    stack: LinearStack, params: Tensor, features: Tensor, labels: Tensor
+) -> Tensor:
+    """Return the cross-entropy ``(N, B)``, in float64, of a stack with one layer."""
+    (layer,) = stack.layers
+    losses = torch.empty(len(params), len(labels), dtype=torch.float64)
+    peers = max(1, _CHUNK_FLOATS // max(1, len(labels) * layer.weight.shape[0]))
+    for chunk, own in zip(params.split(peers), losses.split(peers), strict=True):
+        # A softmax over a few classes is much faster if they are not the last axis.
+        logits = layer.weight.view(chunk).contiguous() @ features.T
+        if layer.bias is not None:
+            logits += layer.bias.view(chunk)[..., None]
+        if layer.activation == "relu":
+            logits.relu_()
+        own.copy_(cross_entropy(logits, labels.expand_as(own), reduction="none"))
+    return losses
 
 
 def _first_layer_product(

@@ -18,6 +18,7 @@ from dfl_unlearn.engine.training.convergence_warnings import (
 )
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.peer_answers import lacks_values
+from dfl_unlearn.evaluation.peer_sample import sample_notes
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable, World
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.results.comparison_rows import (
@@ -267,6 +268,7 @@ def _build_table(
         notes=(
             *view.remarks,
             *absent,
+            *sample_notes(run, request, view.sampled_peers, view.shown_metrics),
             *[f"Influence is {traced}."] * bool(traced),
             *[_ORIGINAL_GRAPH] * request.about_graph,
             *(

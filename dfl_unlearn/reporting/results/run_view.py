@@ -17,6 +17,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.convergence_warnings import convergence_warning
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.evaluate_outcome import SharedEvaluation
+from dfl_unlearn.evaluation.peer_sample import peers_to_display
 from dfl_unlearn.evaluation.tables.metric_table import NETWORK, ResultsTable, World
 from dfl_unlearn.reporting.results.figure_data.method_styles import (
     MethodStyle,
@@ -59,6 +60,7 @@ class ResultsView:
         given: Precomputed metric rows of each outcome; None computes them on demand.
         shown_metrics: Metrics that a comparison shows in addition to the default ones.
         remarks: Notes shown below a comparison.
+        sampled_peers: The peers behind test and retain scores; () for all.
 
     Example:
         >>> from dfl_unlearn import PeerData, ResultsView, simulate
@@ -73,6 +75,7 @@ class ResultsView:
     given: tuple[ResultsTable, ...] | None = None
     shown_metrics: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
+    sampled_peers: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         """Check that all outcomes belong to the run."""
@@ -253,7 +256,19 @@ class ResultsView:
 
     @cached_property
     def _evaluation(self) -> SharedEvaluation:
-        return SharedEvaluation(self.outcomes)
+        return SharedEvaluation(self.outcomes, self.sampled_peers, self.shown_metrics)
+
+    @property
+    def displayed(self) -> "ResultsView":
+        """The view for printed tables and reports, which may sample many peers."""
+        return self._sampled or self
+
+    @cached_property
+    def _sampled(self) -> "ResultsView | None":
+        if self.given is not None or self.sampled_peers:
+            return None
+        peers = peers_to_display(self.run, self.outcomes)
+        return replace(self, sampled_peers=peers) if peers else None
 
     @cached_property
     def verifications(self) -> Mapping[str, "VerificationReport"]:

@@ -272,7 +272,7 @@ def _fit_with_present_peers(
 ) -> _Fit:
     """Fit by sums under faults; then send the model, which a crash may have erased."""
     method, assumptions = with_present_peers(peers, fitting, pads=False)
-    peers.broadcast(peers.root, peers.state.params[peers.root])
+    peers.broadcast(peers.root, peers.state.params[peers.root], shared=True)
     members = membership_assumptions(peers.run, peers.transport, padded=False)
     return method, (*assumptions, *members)
 
@@ -290,7 +290,7 @@ def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
         peers, counts, "retained samples", sums_bytes=payload
     )
     peers.compute({root: cost.solve})
-    peers.adopt(peers.broadcast(root, theta.to(run.state.params.dtype)))
+    peers.adopt(peers.broadcast(root, theta.to(run.state.params.dtype), shared=True))
     return "least squares in closed form", run.conditions(request, steps=False)
 
 

@@ -66,7 +66,7 @@ def run_recovery_rounds(
     these rounds and participates from the next round; after a crash it lacks it again.
     Returns the new state, in the run's dtype, and the number of per-sample gradients.
     """
-    rows = rows.to(run.state.params.dtype).clone()
+    rows = rows.to(run.state.params.dtype).contiguous()
     released = PeerState(params=rows, round=run.state.round)
     if not isinstance(transport, FaultyTransport) or transport.waits_for_all:
         return continue_training_and_log(

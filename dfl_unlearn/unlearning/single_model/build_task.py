@@ -1,10 +1,14 @@
 """Construction of one peer's ``LocalTask`` from a trained run."""
 
+from collections.abc import Callable
+from functools import partial
+
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
@@ -37,11 +41,38 @@ def local_task(
         budget: Compute limits; None for no limits.
         ledger: Records noise before it is added; None forks the run's ledger.
     """
+    return task_builder(run, request)(peer, budget=budget, ledger=ledger)
+
+
+def task_builder(
+    run: TrainedRun, request: ForgetRequest
+) -> Callable[..., LocalTask[TensorBatch]]:
+    """Return ``local_task`` for any peer, with what all tasks share computed once."""
     request = run.resolved(request.require_samples())
+    return partial(
+        _task_of,
+        run=run,
+        request=request,
+        asked=request.mask(run.data),
+        models=personalized_params(run.state.params, run.personal),
+        conditions=run.conditions(request),
+    )
+
+
+def _task_of(
+    peer: int | None,
+    *,
+    run: TrainedRun,
+    request: ForgetRequest,
+    asked: NDArray[np.bool_],
+    models: Tensor,
+    conditions: tuple[Assumption, ...],
+    budget: Budget | None = None,
+    ledger: PrivacyLedger | None = None,
+) -> LocalTask[TensorBatch]:
     peer = request.requester if peer is None else peer
     run.data.check_peer(peer)
     rows = run.data.rows(peer)
-    asked = request.mask(run.data)
     gone = asked[rows]
     kept = run.data.keep[rows] & ~gone
     model = run.model
@@ -56,7 +87,7 @@ def local_task(
 
     return LocalTask(
         model=model,
-        params=personalized_params(run.state.params, run.personal)[peer],
+        params=models[peer],
         forget=taken(gone),
         retain=taken(kept),
         forget_rows=np.flatnonzero(gone),
@@ -68,7 +99,7 @@ def local_task(
         fresh=fresh,
         budget=Budget() if budget is None else budget,
         ledger=run.ledger.fork() if ledger is None else ledger,
-        conditions=run.conditions(request),
+        conditions=conditions,
         companions={
             name: value
             for name, value in run.personal.get(peer, {}).items()

@@ -30,6 +30,7 @@ from dfl_unlearn.unlearning.algorithm_release import (
 )
 from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.summed_steps import choice, plan
+from dfl_unlearn.unlearning.protocols.summed_steps.plan import reach
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     orthogonalized,
     step_work,
@@ -227,3 +228,14 @@ def test_the_outcome_names_the_solver_and_what_exceeds_training():
         assert f"{ratio:,.2f} times the {name}" in excess
     longer = simulate("server", images(), run.model, replace(CONFIG, rounds=400))
     assert "cheaper" not in str(unlearn(longer, REQUEST, SUMMED))
+
+
+def test_a_transformer_takes_shorter_steps_except_in_stored_attempts():
+    plain, normalized = (
+        trained().model,
+        FlatModel.from_module(
+            nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4)), nn.CrossEntropyLoss()
+        ),
+    )
+    assert [reach(model, ()) for model in (plain, normalized)] == [1.8, 1.0]
+    assert reach(normalized, ["long_steps"]) == 2.5

@@ -75,7 +75,7 @@ def plain_loop(module, inputs, labels, offsets, flips):
             module, torch.stack(images), labels[rows], owners[rows]
         )
         norm = torch.cat([x.flatten() for x in gradients.values()]).norm()
-        rate = min(1, (1 - step / STEPS) / 0.7) * 2.5 / math.sqrt(STEPS)
+        rate = min(1, (1 - step / STEPS) / 0.7) * 1.8 / math.sqrt(STEPS)
         for name, layer in module.named_parameters():
             gradient = gradients[name] / norm
             momenta[name] = 0.7 * momenta.get(name, 0) + 0.3 * gradient

@@ -29,10 +29,8 @@ def gap_and_cost_section(view: ResultsView) -> Html:
     """Return the section; empty without outcomes."""
     if not view.outcomes:
         return Html()
-    rows = []
-    for label, outcome, table in zip(
-        view.labels, view.outcomes, view.tables, strict=True
-    ):
+    rows, tables = [], view.measured((f"test-{view.run.score}",))
+    for label, outcome, table in zip(view.labels, view.outcomes, tables, strict=True):
         gap = "-"
         for line in table.summary():
             if line.metric == f"test-{view.run.score}" and line.after is not None:

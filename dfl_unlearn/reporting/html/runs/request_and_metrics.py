@@ -8,6 +8,7 @@ from dfl_unlearn.data.request_description import (
     describe_peers,
     describe_request,
 )
+from dfl_unlearn.evaluation.peer_sample import peer_sample_note
 from dfl_unlearn.evaluation.tables.metric_table import Summary
 from dfl_unlearn.reporting.html import glossary, text_formatting
 from dfl_unlearn.reporting.results.comparison_rows import VERDICT
@@ -116,6 +117,9 @@ def before_after_metrics_section(view: ResultsView) -> Html:
         shown = h.table(caption, head, map(_summary_cells, lines), range(2, 7))
         summary = f"{label}: before, after, retrained"
         parts.append(h.collapsible(summary, shown, class_="printed"))
+    if view.sampled_peers:
+        note = peer_sample_note(view.run, view.sampled_peers, view.shown_metrics)
+        parts.insert(0, h.tag("p", f"{note} The same holds for their worst peers."))
     return h.section("All measurements", *parts)
 
 

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import networkx as nx
 import numpy as np
@@ -35,6 +36,7 @@ _SPRING = 1500
 _STUB = 0.6  # of the distance between neighbours in a grid
 _TINY = 4.5  # points; smaller labels are omitted
 _LEADERS = (0, 5, 10, 16, 23, 31, 40, 52, 66)  # points from node to name
+_LAYOUTS: WeakKeyDictionary[Topology, NDArray[np.float64]] = WeakKeyDictionary()
 
 
 def node_positions(topology: Topology, top: int) -> NDArray[np.float64]:
@@ -60,7 +62,13 @@ def node_positions(topology: Topology, top: int) -> NDArray[np.float64]:
     if n < 4 or (degrees == 2).all() or (dense and n <= _SPRING):
         angle = np.pi / 2 - 2 * np.pi * (np.arange(n) - top) / n
         return np.stack([np.cos(angle), np.sin(angle)], axis=1)
-    plain = nx.Graph(topology.edges.tolist())
+    if topology not in _LAYOUTS:
+        _LAYOUTS[topology] = _computed_layout(topology)
+    return _LAYOUTS[topology].copy()
+
+
+def _computed_layout(topology: Topology) -> NDArray[np.float64]:
+    plain, n = nx.Graph(topology.edges.tolist()), topology.n
     if n <= _KAMADA:
         found = nx.kamada_kawai_layout(plain, weight=None)
     elif n <= _SPRING:

@@ -45,11 +45,12 @@ def retraining_gaps(view: ResultsView, rows: str) -> RetrainingGaps:
     """Return the gaps in the run's metric on the ``test`` or the ``forget`` set."""
     metric, percent = f"{rows}-{view.run.score}", view.run.score == "accuracy"
     scale = 100.0 if percent else 1.0
-    references = [scale * metric_per_peer(t, metric, "reference") for t in view.tables]
+    tables = view.measured((metric,))
+    references = [scale * metric_per_peer(t, metric, "reference") for t in tables]
     compared = any(reference.size for reference in references)
     gaps, scores = [], []
     for k, reference in enumerate(references):
-        values = scale * metric_per_peer(view.tables[k], metric, "after")
+        values = scale * metric_per_peer(tables[k], metric, "after")
         scores.append(float(values.mean()) if values.size else np.nan)
         if compared:
             values = values - reference if values.size == reference.size else values[:0]

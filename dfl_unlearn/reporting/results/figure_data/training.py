@@ -158,9 +158,10 @@ def _final_scores(view: ResultsView, history: History) -> tuple[PeerRange, ...]:
     before = value_range_over_peers("before", "", history.accuracy[-1])
     ranges = [before] if view.run.history_is_current else []
     retrained: dict[str, PeerRange] = {}
+    tables = view.measured((metric,))
     for k, outcome in enumerate(view.outcomes):
-        if view.tables[k].filter(metric=metric, world="after").rows:
-            values = sign * metric_per_peer(view.tables[k], metric, "after")
+        if tables[k].filter(metric=metric, world="after").rows:
+            values = sign * metric_per_peer(tables[k], metric, "after")
             claim = certificate_status(outcome.certificate)
             ranges.append(value_range_over_peers(view.labels[k], claim, values))
         if outcome.reference is not None and outcome.reference.history:

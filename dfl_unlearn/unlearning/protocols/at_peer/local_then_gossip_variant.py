@@ -4,7 +4,7 @@ Only the owners' models are corrected; subclasses propagate the correction in
 ``propagate_result`` or ``after_round``.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 
 import numpy as np
@@ -38,7 +38,7 @@ from dfl_unlearn.unlearning.requests.correction_dilution import (
     gossip_once,
     mean_losses,
 )
-from dfl_unlearn.unlearning.single_model.build_task import local_task
+from dfl_unlearn.unlearning.single_model.build_task import task_builder
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
@@ -148,15 +148,16 @@ class RequesterVariant:
             check_plain_mixing_averages(run)
         protocol = self.protocol
         self.check_model(run.model, run.data.num_classes)
-        for peer in request.peers:
-            task = self.owner_task(run, request, peer)
+        for task in self.owner_tasks(run, request):
             check_task(protocol.method, only(task, uses_of(protocol.method)))
 
-    def owner_task(
-        self, run: TrainedRun, request: ForgetRequest, peer: int
-    ) -> LocalTask[TensorBatch]:
-        """Return an owner's task, with a fork of the ledger."""
-        return local_task(run, request, peer, budget=self.protocol.budget)
+    def owner_tasks(
+        self, run: TrainedRun, request: ForgetRequest
+    ) -> Iterator[LocalTask[TensorBatch]]:
+        """Yield the owners' tasks, which share one fork of the ledger."""
+        task_of, ledger = task_builder(run, request), run.ledger.fork()
+        for peer in request.peers:
+            yield task_of(peer, budget=self.protocol.budget, ledger=ledger)
 
     def propagate_result(self, start: CorrectedState) -> None:
         """Propagate the owners' results before the first gossip round."""
@@ -173,8 +174,10 @@ class RequesterVariant:
         """Run the method and the subsequent gossip rounds."""
         protocol, run, request = self.protocol, peers.run, peers.request
         results = {}
-        for peer in request.peers:
-            task = replace(self.owner_task(run, request, peer), ledger=run.ledger)
+        for peer, task in zip(
+            request.peers, self.owner_tasks(run, request), strict=True
+        ):
+            task = replace(task, ledger=run.ledger)
             results[peer] = run_local_method(protocol.owners_method, task, peers.rng)
         start = CorrectedState(
             peers=peers, params=peers.models, personal=dict(run.personal)

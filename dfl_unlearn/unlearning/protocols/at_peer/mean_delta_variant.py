@@ -5,7 +5,7 @@ Owner u changes its model by d_u to forget m_u samples. Every peer adds
 would overshoot. Training on the retain set then repairs what else the change damaged.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import get_args
 
@@ -83,12 +83,13 @@ class MeanDeltaVariant(RequesterVariant):
         if self._rounds(config):
             check_trainer_resumable(config, self.protocol.label)
 
-    def owner_task(
-        self, run: TrainedRun, request: ForgetRequest, peer: int
-    ) -> LocalTask[TensorBatch]:
+    def owner_tasks(
+        self, run: TrainedRun, request: ForgetRequest
+    ) -> Iterator[LocalTask[TensorBatch]]:
         """Let an owner without a retain set take only the forget steps."""
-        task = super().owner_task(run, request, peer)
-        return replace(task, forget_only=self._retain_optional and not task.retain_size)
+        for task in super().owner_tasks(run, request):
+            forget_only = self._retain_optional and not task.retain_size
+            yield replace(task, forget_only=forget_only)
 
     def propagate_result(self, start: CorrectedState) -> None:
         """Add the owners' mean change to every model."""

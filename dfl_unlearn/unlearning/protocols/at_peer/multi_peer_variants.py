@@ -21,7 +21,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     run_local_method,
 )
 from dfl_unlearn.unlearning.requests.correction_dilution import forgotten_rows
-from dfl_unlearn.unlearning.single_model.build_task import local_task
+from dfl_unlearn.unlearning.single_model.build_task import task_builder
 from dfl_unlearn.unlearning.single_model.interface import (
     LocalTask,
     UnlearningMethod,
@@ -109,11 +109,9 @@ class AllPeersVariant(RequesterVariant):
         needs_own = bool(
             {"retain_inputs", "retain_labels"} & uses_of(self.neighbours_method)
         )
-        tasks = {}
+        tasks, task_of = {}, task_builder(run, request)
         for peer in self._participating_non_owners(run, request):
-            task = local_task(
-                run, request, peer, budget=protocol.budget, ledger=run.ledger.fork()
-            )
+            task = task_of(peer, budget=protocol.budget)
             if needs_own and not task.retain_size:
                 continue
             rows = np.empty(0, np.int64)

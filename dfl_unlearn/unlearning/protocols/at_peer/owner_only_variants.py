@@ -27,7 +27,7 @@ from dfl_unlearn.unlearning.protocols.at_peer.local_then_gossip_variant import (
     run_local_method,
 )
 from dfl_unlearn.unlearning.requests.correction_dilution import right_share
-from dfl_unlearn.unlearning.single_model.build_task import local_task
+from dfl_unlearn.unlearning.single_model.build_task import task_builder
 
 SENT_UNNOISED = (
     "the change, which depends on the forget set, was sent to every peer without noise"
@@ -132,10 +132,9 @@ class MaintainVariant(RequesterVariant):
         steps = protocol.maintain_steps
         if protocol.budget.max_steps is not None:
             steps = min(steps, protocol.budget.max_steps)
+        task_of = task_builder(run, request)
         for peer in request.peers:
-            task = local_task(
-                run,
-                request,
+            task = task_of(
                 peer,
                 budget=replace(protocol.budget, max_steps=steps),
                 ledger=run.ledger,

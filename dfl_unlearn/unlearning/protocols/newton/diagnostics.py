@@ -24,9 +24,13 @@ def diagnostics(
     released: Tensor,
 ) -> dict[str, Any]:
     """Return fields of the outcome; norms are root mean squares over the peers."""
-    n, size = released.shape
+    size, corrected = released.shape[1], correction.rows
+    is_one_model = released.stride(0) == corrected.stride(0) == 0
+    if is_one_model and correction.move is not None:
+        released, corrected = released[:1], corrected[:1]
+    n = len(released)
     moved = (
-        correction.rows - correction.models
+        corrected - correction.models
         if correction.move is None
         else correction.move.expand(n, -1)
     )
@@ -37,8 +41,8 @@ def diagnostics(
     )
     info: dict[str, float | str] = {
         "correction_norm": float(moved.norm()) / math.sqrt(n),
-        "noise_norm": float((released - correction.rows).norm()) / math.sqrt(n),
-        "model_norm": float(correction.rows.norm()) / math.sqrt(n),
+        "noise_norm": float((released - corrected).norm()) / math.sqrt(n),
+        "model_norm": float(corrected.norm()) / math.sqrt(n),
         "expected_noise_norm": noise,
         "retained_rows": int(peers.retain.retained.sum()),
         **statement.prior.numbers,

@@ -50,7 +50,7 @@ class FixedPointVariant(NewtonVariant):
         equation = FixedPointEquation(run, peers.retain)
         path = newton_solve_fixed_point(
             equation,
-            self.starting_models(run),
+            self.starting_models(run).double(),
             target=protocol.residual_cap * equation.contraction,
             least_steps=protocol.newton_steps,
             most_steps=protocol.newton_steps_max,
@@ -66,7 +66,7 @@ class FixedPointVariant(NewtonVariant):
             transport.exchange("correction", payload)
         return Correction(
             rows=path.state,
-            models=self.starting_models(run),
+            models=self.starting_models(run).double(),
             move=None,
             weights=np.ones(run.topology.n),
             distance=path.residuals[-1] / equation.contraction,

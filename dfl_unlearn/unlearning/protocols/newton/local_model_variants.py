@@ -60,7 +60,7 @@ class _LocalModelsVariant(MeanModelVariant):
     def aligned_models(self, peers: ProtocolContext) -> Tensor:
         """Return the models after the gossip rounds that ``align_to`` requires."""
         protocol, run, transport = self.protocol, peers.run, peers.transport
-        models = self.starting_models(run)
+        models = self.starting_models(run).double()
         if protocol.align_to is None:
             return models
         apart = float((models - models.mean(0)).norm())
@@ -79,7 +79,7 @@ class _LocalModelsVariant(MeanModelVariant):
     ) -> NDArray[np.float64]:
         """Return the multiple of the correction that each peer adds, ``(N,)``."""
         protocol, run, request, rng = self.protocol, peers.run, peers.request, peers.rng
-        how, start = protocol.influence_weights, self.starting_models(run).mean(0)
+        how, start = protocol.influence_weights, self.starting_mean(run)
         held = multiples_after_broadcast(
             run.topology, request.requester, protocol.dissemination
         )

@@ -121,12 +121,12 @@ class MeanModelVariant(NewtonVariant):
 
     def common_start(self, peers: ProtocolContext) -> Tensor:
         """Return the starting point of the steps, ``(P,)`` float64."""
-        mean = self.starting_models(peers.run).mean(0)
+        mean = self.starting_mean(peers.run)
         peers.transport.all_reduce("mean model", mean.nbytes, peers.root)
         return mean
 
     def aligned_models(self, peers: ProtocolContext) -> Tensor:
-        """Return the peers' models before the correction, ``(N, P)`` float64."""
+        """Return the peers' models before the correction, ``(N, P)``."""
         return self.starting_models(peers.run)
 
     def distribute_correction(
@@ -141,7 +141,7 @@ class MeanModelVariant(NewtonVariant):
             return infinite_bound("without the samples of an owner that is gone")
         if request.about_graph:
             return infinite_bound("for a request that changes the neighbours' inputs")
-        theta = self.starting_models(run).mean(0)
+        theta = self.starting_mean(run)
         return bound_after_one_newton_step(self.protocol, run, request, theta)
 
     def distance_note(self, request: ForgetRequest) -> str:

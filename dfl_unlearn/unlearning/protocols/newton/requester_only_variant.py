@@ -89,7 +89,7 @@ class RequesterAloneVariant(NewtonVariant):
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Return the bound left by half of the removed gradient."""
-        theta = self.starting_models(run).mean(0)
+        theta = self.starting_mean(run)
         return requester_only_bound(self.protocol, run, request, theta)
 
     def distance_note(self, request: ForgetRequest) -> str:

@@ -36,6 +36,8 @@ FLOAT_BYTES = 8
 Release = Callable[[Tensor], Tensor]
 """Record a release in the ledger and return the argument with noise."""
 
+_COLUMNS = 256
+
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Correction:
@@ -44,7 +46,7 @@ class Correction:
     Attributes:
         rows: Models before the noise, shape ``(N, P)`` float64.
         models: The local models to which peers add their part of the correction, after
-            alignment if requested; shape ``(N, P)`` float64.
+            alignment if requested; shape ``(N, P)``, float64 if they are added to.
         move: The step added to the mean model, shape ``(P,)``; None if the solver did
             not start there.
         weights: The multiple of ``move`` that each peer applies, including the factor
@@ -124,13 +126,20 @@ class NewtonVariant(ABC):
         """Return the a priori bound on the correction's error."""
 
     def starting_models(self, run: TrainedRun) -> Tensor:
-        """Return the models that a correction starts from, ``(N, P)`` float64.
+        """Return the models that a correction starts from, ``(N, P)``, not a copy.
 
         After a request with ``secret_state`` they are those from before its noise.
         """
         secret = self.protocol.state_policy == "secret_state"
         unnoised = run.state.slots.get(UNNOISED) if secret else None
-        return (run.state.params if unnoised is None else unnoised).double()
+        return run.state.params if unnoised is None else unnoised
+
+    def starting_mean(self, run: TrainedRun) -> Tensor:
+        """Return their mean, ``(P,)`` float64, without converting all at once."""
+        # Wide, aligned parts are summed in the same order as the whole would be.
+        borders = range(_COLUMNS, run.model.size - _COLUMNS, _COLUMNS)
+        parts = self.starting_models(run).tensor_split(list(borders), dim=1)
+        return torch.cat([part.double().mean(0) for part in parts])
 
     def measures(self, run: TrainedRun) -> bool:
         """Return whether the correction has a finite bound on its distance."""
@@ -182,7 +191,9 @@ class NewtonVariant(ABC):
         """Broadcast the release; return every peer's model, ``(N, P)`` float64."""
         source, how = peers.root, self.protocol.dissemination
         nbytes = len(noised) * (self.number_bytes or peers.run.config.item_size)
-        return peers.broadcast(source, noised, self.sent, how=how, nbytes=nbytes)
+        return peers.broadcast(
+            source, noised, self.sent, how=how, nbytes=nbytes, shared=True
+        )
 
     # The certificate text.
 

@@ -26,10 +26,12 @@ from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
 EARLIER_STEPS = (
     "growing_passes",
     "initial_sizes",
+    "long_steps",
     "short_for_many_classes",
-    "one_reach",
+    "undivided_batch",
 )
-_REACH, _TRANSFORMER_REACH = 2.5, 1.0  # long steps saturate a transformer's attention
+# Longer steps fit wrong labels, and cost a transformer several points.
+_REACH, _TRANSFORMER_REACH, _LONG_REACH = 1.8, 1.0, 2.5
 _OF_TIME, _OF_GRADIENTS = 0.3, 0.22  # the shares of retraining's costs to spend
 _SHORT, _LONG = 20, 90  # the least steps after up to ``_USUAL`` steps of training
 _USUAL = {_SHORT: 300, _LONG: 600}
@@ -69,11 +71,11 @@ class StepPlan:
 
 def reach(model: FlatModel, earlier: Sequence[str]) -> float:
     """Return the multiple of its size by which independent steps would move a layer."""
+    if "long_steps" in earlier:
+        return _LONG_REACH
     parts = nn.MultiheadAttention | nn.LayerNorm | nn.RMSNorm
     is_transformer = any(isinstance(layer, parts) for _, layer in model.modules())
-    return (
-        _TRANSFORMER_REACH if is_transformer and "one_reach" not in earlier else _REACH
-    )
+    return _TRANSFORMER_REACH if is_transformer else _REACH
 
 
 def send_step(transport: Transport, run: TrainedRun, root: int) -> None:

@@ -44,6 +44,7 @@ def train_by_summed_steps(
     rule = OrthogonalSteps(model, params, by_fan_in="initial_sizes" not in earlier)
     algebra, distance = step_work(model), reach(model, earlier)
     crops = None if NO_AUGMENTATION in earlier else peers.rng.child(request.request_id)
+    mean = local.mean if "undivided_batch" in earlier else local.mean_in_parts
     peers.transport.announce(root)
     for step in counted(range(plan.steps), "summed steps", "steps"):
         # 1. One sample from each of B strata of equal weight in the retain objective.
@@ -57,7 +58,7 @@ def train_by_summed_steps(
             if model.coupling:
                 gradient = _sum_of_local_batches_(peers, local, params, shares, step)
             else:
-                gradient = local.mean(params, batch)
+                gradient = mean(params, batch)
         gradient.add_(params, alpha=model.l2)
         gradient[model.num_parameters :] = 0
         _check_finite(gradient, step)

@@ -1,0 +1,27 @@
+"""The least memory that a protocol needs, which is checked before it starts."""
+
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.engine.training.memory_estimate import (
+    MemoryComponent,
+    MemoryEstimate,
+    state_buffers_memory,
+)
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol, label_of
+
+_ROUNDS = ("rounds", "recovery_rounds", "gossip_rounds")  # options for further gossip
+
+
+def protocol_memory(run: TrainedRun, protocol: UnlearningProtocol) -> MemoryEstimate:
+    """Count the copies of all peers' parameters; a solver's own vectors are extra."""
+    n, size = run.state.params.shape
+    parts = [
+        MemoryComponent(
+            name="the new models",
+            nbytes=n * size * run.state.params.itemsize,
+            remedy="fewer peers or a smaller model",
+        )
+    ]
+    if any(getattr(protocol, option, 0) for option in _ROUNDS):
+        parts.append(state_buffers_memory(run.data, run.model, run.config))
+    what = f"protocol: {n} peers x {size} parameters in {label_of(protocol)}"
+    return MemoryEstimate(what=what, held=0, parts=tuple(parts))
