@@ -89,6 +89,7 @@ _TOPICS = {
         "Outcome": "dfl_unlearn.unlearning.contracts",
         "RecoveryCurve": "dfl_unlearn.unlearning.recovery_curve",
         "Certificate": "dfl_unlearn.accounting.certificate",
+        "GaussianRelease": "dfl_unlearn.accounting.noise.clip_and_add_noise",
         "PrivacyBudget": "dfl_unlearn.accounting.ledger.budget",
         "second_opinion": "dfl_unlearn.accounting.bounds.prv_crosscheck",
         "pairwise_epsilon": "dfl_unlearn.tracing.pairwise_privacy",
@@ -257,6 +258,7 @@ __all__ = [  # noqa: RUF022
     "Outcome",
     "RecoveryCurve",
     "Certificate",
+    "GaussianRelease",
     "PrivacyBudget",
     "second_opinion",
     "pairwise_epsilon",
@@ -344,6 +346,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.accounting.bounds.prv_crosscheck import second_opinion
     from dfl_unlearn.accounting.certificate import Certificate
     from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
+    from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
     from dfl_unlearn.data.backdoor_trigger import Trigger
     from dfl_unlearn.data.extractors.interface import FeatureOptions
     from dfl_unlearn.data.forget import ForgetRequest

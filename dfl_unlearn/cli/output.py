@@ -125,10 +125,12 @@ def print_forgotten(outcome: "Outcome") -> None:
 def forgotten_lines(outcome: "Outcome") -> dict[str, str]:
     """Return what an outcome has forgotten, with the ids or source rows, by heading."""
     from dfl_unlearn.data.request_description import describe_records, describe_request
+    from dfl_unlearn.engine.trained_run import is_scored_on_training_texts
 
+    held_out = not is_scored_on_training_texts(outcome.run)
     request, data = outcome.request, outcome.run.data
     what = describe_request(request, outcome.run.topology.labels, data)
-    return {"forgotten": what, **describe_records(request, data)}
+    return {"forgotten": what, **describe_records(request, data, held_out=held_out)}
 
 
 def warn_if_quiet_and_nothing_forgotten(

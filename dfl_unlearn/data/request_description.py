@@ -71,8 +71,12 @@ def describe_class(request: ForgetRequest, data: PeerData | None) -> str:
     return f"label {validate.safe_repr(data.classes[index])} (class {index})"
 
 
-def describe_records(request: ForgetRequest, data: PeerData) -> dict[str, str]:
+def describe_records(
+    request: ForgetRequest, data: PeerData, *, held_out: bool = True
+) -> dict[str, str]:
     """Name the records of a resolved request, for the user who made it.
+
+    ``held_out`` is False if the test set repeats the training set.
 
     Returns:
         ``records``, the ids and source rows of the forget set, and ``held out``, those
@@ -89,6 +93,6 @@ def describe_records(request: ForgetRequest, data: PeerData) -> dict[str, str]:
             if others := sum(x in named for x in ids[data.keep & ~gone]):
                 text += f"; {counted(others, 'other row')} with these ids retained"
         lines["records"] = text
-    if request.test_items and not request.about_graph:
+    if held_out and request.test_items and not request.about_graph:
         lines["held out"] = describe_held_out(request.test_items, data)
     return {key: validate.strip_control_chars(text) for key, text in lines.items()}

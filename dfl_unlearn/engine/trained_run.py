@@ -869,6 +869,13 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
     if part := describe_scored_test_samples(run):
         facts["training"] += f", {part}"
     if (privacy := run.privacy) is not None:
+        from dfl_unlearn.engine.training.convergence_warnings import was_still_improving
+
+        if was_still_improving(run):
+            facts["training"] += (
+                "; still rising, so try more rounds of "
+                "converging(data, model, trainer=...)"
+            )
         facts["privacy"] = (
             f"each {'retained ' * bool(run.carried_out)}sample: {privacy}"
         )

@@ -510,13 +510,15 @@ class EvaluationView:
                 "metric: needs the loss of single samples, got one that only compares "
                 "the samples of a batch; use parameter-distance, or the test score"
             )
-        stack = model.perceptron if self.n > MOST_UNSAMPLED else None
+        stack = model.structure if self.n > MOST_UNSAMPLED else None
         if (
             stack is not None
             and len(stack.layers) == 1
             and stack.loss == "cross-entropy"
         ):
-            features = as_float_inputs(batch.inputs, params.dtype).flatten(1)
+            features = as_float_inputs(batch.inputs, params.dtype).reshape(
+                len(batch), -1
+            )
             return softmax_regression_losses(stack, params, features, batch.labels)
         out = torch.empty(self.n, len(batch), dtype=torch.float64)
         if model.reads_texts:  # its outputs are the losses

@@ -127,7 +127,9 @@ class ProtocolComparison(ExportableTable, ResultsView):
         if name in self.labels:
             return self.outcomes[self.labels.index(name)]
         prefix = f"at-peer.{name}."
-        running = [each for each in self.outcomes if each.label.startswith(prefix)]
+        running = [
+            each for each in self.outcomes if f"{each.label}.".startswith(prefix)
+        ]
         if len(running) == 1 and name not in unlearners:
             return running[0]
         for refusal in self.refusals:
@@ -194,14 +196,14 @@ class ProtocolComparison(ExportableTable, ResultsView):
 
     def __repr__(self) -> str:
         """Return headline, table, legend and notes."""
-        return self._text_table(headline=True).to_text()
+        return self._text_table(printed=True).to_text()
 
     def _repr_html_(self) -> h.Html:
         """Return headline, table and notes as HTML for notebooks."""
-        return self._text_table(headline=True).to_html()
+        return self._text_table(printed=True).to_html()
 
     def _text_table(
-        self, metrics: Iterable[str] | None = None, *, headline: bool = False
+        self, metrics: Iterable[str] | None = None, *, printed: bool = False
     ) -> TextTable:
         also = AGAINST_RETRAINING * all(o.reference is not None for o in self.outcomes)
         notes = []
@@ -228,8 +230,8 @@ class ProtocolComparison(ExportableTable, ResultsView):
             Row(method=r.protocol, world="after", cells={}, runs=0, reason=_reason(r))
             for r in self.refusals
         ]
-        title = table.headline if headline else f"Forgetting {table.what}"
-        return table.to_text_table(title, missing, metrics)
+        title = table.headline if printed else f"Forgetting {table.what}"
+        return table.to_text_table(title, missing, metrics, printed=printed)
 
     def _export(self, text: str, path: str | Path | None) -> str:
         if path is not None:

@@ -132,6 +132,11 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
         table = _with_legacy_defaults(table, where)
     elif _is_head_with_default_trainer(table):
         table = {**table, "training": {"converge": True, **table.get("training", {})}}
+    family = table.get("topology", {"use": "ring"})
+    if lacks_size(family) and (n := peers_in_table(table.get("data"))):
+        events = table.get("events") if isinstance(table.get("events"), list) else []
+        n -= sum(isinstance(event, dict) and "join" in event for event in events or ())
+        table = {**table, "topology": {**family, "n": n}}
     if isinstance(table.get("training"), dict) and "converge" in table["training"]:
         table = _expand_converge_setting(table, where)
     # Omitted sections are read too, so that all defaults are filled in.
@@ -191,6 +196,27 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
             training=with_least_squares_trainer(experiment.training),
         )
     return experiment if graph is None else replace(experiment, topology=graph)
+
+
+def lacks_size(table: Any) -> bool:
+    """Return whether a topology's table names a family, but no number of peers."""
+    name = table.get("use", "") if isinstance(table, dict) else ""
+    if (
+        not isinstance(name, str)
+        or name == "single"
+        or name not in topologies
+        or "n" in table
+    ):
+        return False
+    return "n" in declared_settings(topologies.get(name))
+
+
+def peers_in_table(data: Any) -> int:
+    """Return how many peers the column of a data section names; 0 without one."""
+    if not (isinstance(data, dict) and is_table(data.get("use")) and "peer" in data):
+        return 0
+    section = read_experiment({"data": data, "topology": {"use": "ring", "n": 8}}).data
+    return len(datasets.build(section.use, **section.fields).peer_names or ())
 
 
 def to_config(experiment: Experiment) -> dict[str, Any]:
@@ -262,7 +288,15 @@ def _expand_converge_setting(table: Mapping[str, Any], where: str) -> dict[str, 
     kept = {key: chosen[key] for key in ("rounds", "dtype", "evaluate_every")}
     if experiment.training.private is None:  # it needs uniform weights
         kept["peer_weighting"] = config.peer_weighting
+    elif not _is_one_plain_step(local | own):  # else the file has made them acceptable
+        private = converging(data, model, trainer=experiment.training.trainer)
+        kept, local = {}, {"learning_rate": private.local.learning_rate}
     return {**table, "training": {**kept, **given, "local": {**local, **own}}}
+
+
+def _is_one_plain_step(local: Mapping[str, Any]) -> bool:
+    plain = {"steps": 1, "momentum": 0, "optimizer": "sgd"}
+    return all(local.get(key, value) == value for key, value in plain.items())
 
 
 def _small_proxy_dataset(experiment: Experiment) -> Experiment:

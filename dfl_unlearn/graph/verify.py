@@ -178,6 +178,17 @@ class VerificationReport:
     notes: tuple[str, ...] = ()
     evidence: Evidence | None = field(default=None, repr=False, compare=False)
 
+    def __str__(self) -> str:
+        """Return the verdict, the distances to retrained models, and the reasons."""
+        lines = [f"verdict on {self.method}: {self.label} (evidence, not proof)"]
+        lines += (
+            f"  {name}: {each.after:.3g}, before {each.before:.3g}, "
+            f"another retraining {each.floor:.3g}"
+            for name, each in self.measures.items()
+        )
+        lines += (f"  - {x}" for x in (*self.reasons, *self.conflicts, *self.notes))
+        return "\n".join(map(validate.strip_control_chars, lines))
+
     def measures_html(self) -> h.Html:
         """Return the table of the measures, and the reasons for the label."""
         rows = [

@@ -61,6 +61,7 @@ from dfl_unlearn.unlearning.attempt_identity import (
     identify_attempt,
     protocol_settings_json,
 )
+from dfl_unlearn.unlearning.certificates.ledger_bound import bounded_by_ledger
 from dfl_unlearn.unlearning.checks import (
     check_attempt,
     check_conditions_listed,
@@ -487,6 +488,8 @@ class _UnlearningAttempt:
         if releases := outcome.ledger.entries[len(self.run.ledger.entries) :]:
             facts = {"models": state_digest(outcome.state)}
             outcome.ledger.provenance |= {each.release_id: facts for each in releases}
+            certificate = bounded_by_ledger(outcome.certificate, releases)
+            outcome = replace(outcome, certificate=certificate)
         if ledger.ahead or not self.replays:  # earlier versions made no such entries
             event = request_event(self.run, protocol, outcome.reads)
             charge_older_state_read(

@@ -43,6 +43,7 @@ from dfl_unlearn.engine.trained_run import (
     HELD_OUT,
     CarriedOut,
     TrainedRun,
+    is_scored_on_training_texts,
 )
 from dfl_unlearn.errors import InsecureNoiseError, RefusedError, UnknownNameError
 from dfl_unlearn.models.held_data import with_cleared_tests_forgotten
@@ -67,7 +68,10 @@ from dfl_unlearn.unlearning.single_model.interface import (
     UnlearningMethod,
     methods,
 )
-from dfl_unlearn.unlearning.summary_scores import format_test_scores
+from dfl_unlearn.unlearning.summary_scores import (
+    format_test_scores,
+    retained_texts_line,
+)
 
 __all__ = [
     "Budget",
@@ -234,7 +238,7 @@ class Outcome:
     @cached_property
     def _forgetting(self) -> tuple[dict[str, str], str]:
         scores = ForgettingScores(self)
-        return scores.line(), scores.note(self.label)
+        return scores.line() | retained_texts_line(self), scores.note(self.label)
 
     def export(self, path: str | Path, *, secure: bool = False) -> Path:
         """Write every peer's model as safetensors, named ``peer<i>/<parameter>``.
@@ -535,18 +539,24 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
         ``records`` and ``held out``, which name ids, ``privacy``, ``status``, a score
         of forgetting, the test metric, ``preparation`` and ``notes``.
     """
-    run, request = outcome.run, outcome.request
-    settings = format_settings(outcome.protocol)
+    from dfl_unlearn.unlearning.printed_names import format_protocol, with_method_names
+
+    run, request, certificate = outcome.run, outcome.request, outcome.certificate
     facts = {
         "forgotten": f"{describe_request(request, run.topology.labels, run.data)}"
         f"{_format_forget_size(outcome)}, "
         f"request {request.request_id or '-'}",
-        **describe_records(request, run.data),
+        **describe_records(
+            request, run.data, held_out=not is_scored_on_training_texts(run)
+        ),
         "protocol": "none is needed"
         if request.is_nothing and request.test_items
-        else f"{outcome.label} {settings}".rstrip(),
-        "certificate": format_certificate_status(outcome.certificate),
+        else format_protocol(outcome.protocol),
+        "certificate": format_certificate_status(certificate),
     }
+    if certificate is not None and certificate.status == "certified_conditional":
+        conditions = (reason.partition(": ")[0] for reason in certificate.reasons)
+        facts["certificate"] += f"; conditional on: {', '.join(conditions)}"
     if outcome.chosen:
         facts["protocol"] += f" (chosen: {format_settings_line(outcome.chosen)})"
     if (before := run.privacy) is not None:
@@ -569,7 +579,8 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
         if cost is not None:
             facts[name] = (
                 f"{cost.gradient_evaluations:,} gradients, {cost.messages:,} messages, "
-                f"{cost.payload_bytes:,} bytes, {cost.wall_seconds:.2f} s"
+                f"{cost.payload_bytes:,} bytes, "
+                f"{cost.simulated_seconds:.2f} s of simulated time"
             )
     remarks = [
         str(text) for key, text in outcome.info.items() if key.startswith("note")
@@ -580,7 +591,9 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
             f"bound: {LOWER_BOUND_REASON}."
         )
     if warning or remarks or outcome.notes:
-        facts["notes"] = " ".join([warning, *remarks, "; ".join(outcome.notes)]).strip()
+        facts["notes"] = " ".join(
+            [with_method_names(warning), *remarks, "; ".join(outcome.notes)]
+        ).strip()
     return {key: validate.strip_control_chars(text) for key, text in facts.items()}
 
 

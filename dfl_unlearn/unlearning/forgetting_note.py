@@ -17,6 +17,7 @@ TITLES = {
     "forget-loss": "forget loss",
 }
 """The scores of forgetting, the most direct first."""
+AT_OWNER = "at the owner, "
 CLEAR_DROP = 0.05
 """The least effect of retraining on a fraction that counts as a signal."""
 
@@ -40,6 +41,7 @@ def forgetting_note(
     samples: float = math.inf,
     estimated: bool = False,
     stronger: str = "",
+    owner: str = "",
 ) -> str:
     """Return a note if a protocol changed the scores of forgetting too little, or "".
 
@@ -55,11 +57,14 @@ def forgetting_note(
         samples: Size of the forget set, so that a few samples do not count as a change.
         estimated: Whether ``retrained`` is only an estimate.
         stronger: A setting of the protocol that may forget more.
+        owner: The peer whose scores these are; "" for the means.
     """
     known = [m for m in TITLES if m in before and m in after]
     if status in ("exact", "pending") or not known:
         return ""
     if retrained.keys().isdisjoint(known):
+        if owner or all(_has_too_few(metric, samples) for metric in known):
+            return ""
         if status in CLAIMED or not all(_stayed(m, before[m], after[m]) for m in known):
             return ""
         return (
@@ -71,7 +76,7 @@ def forgetting_note(
     gone = {
         m: (after[m] - before[m]) / (retrained[m] - before[m])
         for m in known
-        if _clearly_changed(m, before[m], retrained.get(m, math.nan), samples)
+        if clearly_changed(m, before[m], retrained.get(m, math.nan), samples)
     }
     metric = next(iter(gone), "")
     # On clean samples, a classifier's small loss can double without any other effect.
@@ -79,7 +84,7 @@ def forgetting_note(
     enough = _ENOUGH_IF_ESTIMATED if estimated else _ENOUGH
     if not (metric and is_direct and gone[metric] < enough):
         return ""
-    change = _change(metric, before, after)
+    change = _change(metric, before, after, owner)
     if not estimated:
         change += f", whereas retraining gives {_format(metric, retrained[metric])}"
     if status in CLAIMED:
@@ -103,11 +108,16 @@ def _format(metric: str, value: float) -> str:
 
 
 def _change(
-    metric: str, before: Mapping[str, float], after: Mapping[str, float]
+    metric: str,
+    before: Mapping[str, float],
+    after: Mapping[str, float],
+    owner: str = "",
 ) -> str:
     old = _format(metric, before[metric])
     new = _format(metric, after[metric])
     verb = "stayed at" if old == new else f"went from {old} to"
+    if owner:
+        return f"{AT_OWNER}{owner}, the {TITLES[metric]} {verb} {new}"
     return f"the peers' mean {TITLES[metric]} {verb} {new}"
 
 
@@ -127,11 +137,18 @@ def _network_advice(name: str) -> str:
     )
 
 
-def _clearly_changed(metric: str, before: float, again: float, samples: float) -> bool:
+def clearly_changed(metric: str, before: float, again: float, samples: float) -> bool:
     """Return whether the retrained models score clearly worse than the original."""
+    if _has_too_few(metric, samples):
+        return False
     if metric in _ERRORS:
         return again - before > _CLEAR_RISE * abs(before)  # a loss may be negative
     if metric == "forget-metric":  # higher is better, on any scale
         return before - again > 2 * CLEAR_DROP * abs(before)
     few = _CLEAR_SAMPLES / max(samples, 1) if metric == "forget-accuracy" else 0
     return before - again >= max(CLEAR_DROP, few)
+
+
+def _has_too_few(metric: str, samples: float) -> bool:
+    """Return whether chance can explain this score; a text's loss has many tokens."""
+    return metric not in (TRIGGER, CLASS, "forget-loss") and samples < _CLEAR_SAMPLES

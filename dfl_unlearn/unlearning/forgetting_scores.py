@@ -10,7 +10,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
+from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
@@ -21,7 +24,12 @@ from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.graph_interface import ModelOnGraph
-from dfl_unlearn.unlearning.forgetting_note import TITLES, TRIGGER, forgetting_note
+from dfl_unlearn.unlearning.forgetting_note import (
+    TITLES,
+    TRIGGER,
+    clearly_changed,
+    forgetting_note,
+)
 from dfl_unlearn.unlearning.nearest_retained import contradicted_score
 from dfl_unlearn.unlearning.recovery_curve import (
     MOST_PEERS,
@@ -33,6 +41,8 @@ from dfl_unlearn.unlearning.support import optional_method, support_of
 
 if TYPE_CHECKING:
     from dfl_unlearn.unlearning.contracts import Outcome
+
+Floats = NDArray[np.float64]
 
 _MOST_WORK = 1_000_000_000  # peers * samples * parameters
 _MOST_SAMPLES = 1024
@@ -55,6 +65,7 @@ def note_on_outcome(
     means: Mapping[str, Mapping[str, float]],
     *,
     estimated: bool = False,
+    owner: int | None = None,
 ) -> str:
     """Return ``forgetting_note`` for an outcome and its metrics by world."""
     # A protocol that reads no trained model can keep nothing of one.
@@ -71,7 +82,16 @@ def note_on_outcome(
         samples=outcome.request.size(outcome.run.data),
         estimated=estimated,
         stronger=stronger(outcome.run, outcome.request) if stronger else "",
+        owner="" if owner is None else format_peer(outcome.run.topology.labels, owner),
     )
+
+
+def needs_judging(outcome: "Outcome") -> bool:
+    """Return whether only its scores can show that an outcome has forgotten."""
+    claim = outcome.certificate
+    has_guarantee = claim is not None and claim.status in (*CLAIMED, "pending")
+    from_scratch = support_of(outcome.protocol).refits_preprocessing
+    return not (has_guarantee or from_scratch or outcome.request.is_nothing)
 
 
 class ForgettingScores:
@@ -84,7 +104,14 @@ class ForgettingScores:
         self._forgotten = outcome.request.mask(run.data)
         predictions = _MOST_WORK // run.model.size
         most_peers = int(np.clip(predictions // 256, _LEAST_PEERS, MOST_PEERS))
-        self._peers = evenly_spaced(torch.tensor(outcome.topology.members), most_peers)
+        members = np.setdiff1d(outcome.topology.members, outcome.departed)
+        self._peers: list[int] = evenly_spaced(
+            torch.tensor(members), most_peers
+        ).tolist()
+        shares = np.bincount(run.data.owner[self._forgotten], minlength=run.data.n)
+        owners = members[shares[members] > 0]
+        largest = np.argsort(-shares[owners], kind="stable")[:most_peers]
+        self._owners: list[int] = owners[largest].tolist()
         affordable = predictions // len(self._peers)
         self._size = int(np.clip(affordable, _LEAST_SAMPLES, _MOST_SAMPLES))
         self._metric = f"forget-{run.score}"
@@ -97,7 +124,7 @@ class ForgettingScores:
         if not self._forgotten.any():
             why = "no labelled sample is removed, so use compare to measure it"
             return {} if self._outcome.request.is_nothing else {"forgetting": why}
-        means = self._means
+        means = self._means(self._peers)
         text = f"{means['after']:.4f}, before {means['before']:.4f}"
         if "reference" in means:
             text += f", retrained {means['reference']:.4f}"
@@ -105,27 +132,90 @@ class ForgettingScores:
         peers = len(self._peers)
         if samples == self._size or peers < len(self._outcome.topology.members):
             text += f" (on {samples:,} samples and {peers} peers)"
-        return {TITLES[self._metric]: text}
+        if unjudged := self.why_unjudged():
+            unjudged = f"; not judged {unjudged}"
+        return {TITLES[self._metric]: text + self._owners_score() + unjudged}
 
     def note(self, name: str) -> str:
-        """Return the note if under half of a measurable signal is gone, or ""."""
+        """Return the note if half of a signal stays, on average or at an owner."""
         estimated = self._outcome.reference is None
-        if not self._forgotten.any() or (estimated and math.isnan(self._expected)):
+        if not self._forgotten.any() or (estimated and np.isnan(self._expected).all()):
             return ""
-        means = self._means | ({"reference": self._expected} if estimated else {})
-        by_world = {world: {self._metric: mean} for world, mean in means.items()}
-        return note_on_outcome(name, self._outcome, by_world, estimated=estimated)
+        for owner in (None, *self._worst_owners):
+            means = self._judged(self._peers if owner is None else [owner])
+            by_world = {world: {self._metric: mean} for world, mean in means.items()}
+            if note := note_on_outcome(
+                name, self._outcome, by_world, estimated=estimated, owner=owner
+            ):
+                return note
+        return ""
+
+    def why_unjudged(self) -> str:
+        """Say why the lack of a note shows nothing; "" if it does, or need not."""
+        outcome = self._outcome
+        if not (needs_judging(outcome) and self._forgotten.any()) or self.note(""):
+            return ""
+        # Other estimates of retraining can reveal a failure, but confirm no success.
+        is_known = (
+            outcome.reference is not None or self._metric == TRIGGER or self._is_class
+        )
+        groups = [self._peers, *([owner] for owner in self._owners)] if is_known else []
+        samples = int(self._forgotten.sum())
+        for means in map(self._judged, groups):
+            if clearly_changed(
+                self._metric, means["before"], means["reference"], samples
+            ):
+                return ""
+        if outcome.reference is None:
+            return "without reference=True"
+        return "for lack of a clear effect of retraining"
+
+    def _owners_score(self) -> str:
+        """Describe the owner that remembers most, if it differs from the mean."""
+        mean, samples = self._means(self._peers)["after"], int(self._forgotten.sum())
+        for owner in self._worst_owners[:1]:
+            own = self._means([owner])
+            pairs = (own["after"], mean), (mean, own["after"])
+            if any(clearly_changed(self._metric, *pair, samples) for pair in pairs):
+                return f"; at the owner {own['after']:.4f}, before {own['before']:.4f}"
+        return ""
 
     @cached_property
-    def _means(self) -> dict[str, float]:
-        outcome = self._outcome
-        means = {"after": self._mean(outcome), "before": self._mean(outcome.run)}
-        if outcome.reference is not None:
-            means["reference"] = self._mean(outcome.reference)
+    def _worst_owners(self) -> list[int]:
+        is_error = self._outcome.run.score in ("mse", "loss")
+        after = self._scores["after"].tolist()
+        return sorted(self._owners, key=after.__getitem__, reverse=not is_error)
+
+    def _means(self, peers: list[int]) -> dict[str, float]:
+        return {world: float(x[peers].mean()) for world, x in self._scores.items()}
+
+    def _judged(self, peers: list[int]) -> dict[str, float]:
+        """Return ``_means``, with the estimate in place of a missing reference."""
+        means = self._means(peers)
+        if "reference" not in means:
+            expected = np.broadcast_to(self._expected, self._outcome.run.data.n)
+            means["reference"] = float(expected[peers].mean())
         return means
 
     @cached_property
-    def _expected(self) -> float:
+    def _scores(self) -> dict[str, Floats]:
+        outcome = self._outcome
+        scores = {"after": self._score(outcome), "before": self._score(outcome.run)}
+        if outcome.reference is not None:
+            scores["reference"] = self._score(outcome.reference)
+        return scores
+
+    @cached_property
+    def _is_class(self) -> bool:
+        """Whether no retained sample has a class of the forget set."""
+        run = self._outcome.run
+        if run.score != "accuracy" or run.data.label_columns:
+            return False
+        vanished = run.data.vanished_classes(self._forgotten)
+        return bool(np.isin(self._samples(run.data).labels, vanished).all())
+
+    @cached_property
+    def _expected(self) -> float | Floats:
         """An estimate of retraining's score; NaN if it may score like the original."""
         run = self._outcome.run
         data = run.data
@@ -139,11 +229,10 @@ class ForgettingScores:
             others = data.test.labels.numpy() != data.backdoor.target
             clean = stratified(data.test, others, self._size)
             targets = torch.full_like(clean.labels, data.backdoor.target)
-            return self._mean(run, TensorBatch(clean.inputs, targets))
+            return self._score(run, TensorBatch(clean.inputs, targets))
         if run.score not in ("accuracy", "mse") or data.label_columns:
             return math.nan
-        forget = self._samples(data)
-        if np.isin(forget.labels, data.vanished_classes(self._forgotten)).all():
+        if self._is_class:
             return 0.0
         if isinstance(run.model, ModelOnGraph):  # its inputs are numbers of nodes
             return math.nan
@@ -157,22 +246,24 @@ class ForgettingScores:
         assert samples is not None
         return samples
 
-    def _mean(
+    def _score(
         self, source: "TrainedRun | Outcome", samples: TensorBatch | None = None
-    ) -> float:
-        """Score the models of a source, under its own statistics of a table."""
+    ) -> Floats:
+        """Score a source's models on its own scale of a table; NaN at other peers."""
         run = self._outcome.run
         if samples is None:
             samples = self._samples(scaled_like(run.data, source.data))
         params = personalized_params(source.state.params, source.personal)
-        groups = [(run.model, params[self._peers])]
+        peers = sorted({*self._peers, *self._owners})
+        groups = [(run.model, params[peers])]
         if peers_with_operators(source.personal):
             groups = [
                 (run.model.personalized(source.personal.get(i, {})), params[[i]])
-                for i in self._peers.tolist()
+                for i in peers
             ]
         classes = run.data.num_classes
         with limited_threads(run.config.threads), on_run_device(run.config):
             scores = [mean_scores(*group, samples, classes) for group in groups]
-        mean = float(np.mean(scores))
-        return -mean if run.score in ("mse", "loss") else mean
+        by_peer = np.full(run.data.n, math.nan)
+        by_peer[peers] = np.concatenate(scores)
+        return -by_peer if run.score in ("mse", "loss") else by_peer

@@ -140,13 +140,14 @@ def add_screening_advice(outcome: "Outcome") -> "Outcome":
     """Add a note if the default screening would have rejected an unscreened request.
 
     Only the fraction of samples is checked, which is free. A request for an entire peer
-    gets no note, since it always asks for all samples.
+    gets no note, since it always asks for all samples. Neither do one or two samples.
 
     Returns:
         The outcome, with the note if one applies.
     """
     excess = Screening().describe_excess(outcome.run, outcome.request)
-    if not excess or outcome.request.kind == "peer":
+    is_small = outcome.request.size(outcome.run.data) <= 2
+    if not excess or is_small or outcome.request.kind == "peer":
         return outcome
     note = f"this request is large, which may cost accuracy: {excess}"
     return replace(outcome, notes=(*outcome.notes, note))

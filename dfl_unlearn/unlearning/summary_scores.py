@@ -1,5 +1,7 @@
 """The test scores in an outcome's summary, all on the same peers and samples."""
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -22,8 +24,13 @@ from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.recovery_curve import evenly_spaced
 
+if TYPE_CHECKING:
+    from dfl_unlearn.unlearning.contracts import Outcome
+
 _MOST_WORK = 2_000_000_000  # peers * test samples * parameters
 _LEAST_PEERS, _LEAST_SAMPLES = 4, 128
+_MOST_TEXTS = 32
+_WORSE_FACTOR, _WORSE_NATS = 1.25, 0.05  # of the loss per token
 
 
 def held_out_samples(run: TrainedRun) -> TensorBatch:
@@ -82,6 +89,38 @@ def format_test_scores(
     sizes = (rows, total, "test samples"), (len(peers), len(members), "peers")
     subsets = [f"{k:,} of {n:,} {what}" for k, n, what in sizes if k < n]
     return f"{text} (each measured on {' and '.join(subsets)})" if subsets else text
+
+
+def retained_texts_line(outcome: "Outcome") -> dict[str, str]:
+    """Return the loss on some retained texts or pictures, and how many it harmed.
+
+    The mean alone can improve while single answers break.
+    """
+    run, request = outcome.run, outcome.request
+    if not run.model.reads_texts or request.is_nothing:
+        return {}
+    retained = torch.from_numpy(np.flatnonzero(run.data.keep & ~request.mask(run.data)))
+    if not len(retained):
+        return {}
+    texts = run.data.store.inputs[evenly_spaced(retained, _MOST_TEXTS)]
+    members = outcome.topology.members
+    from_owner = np.roll(members, -np.searchsorted(members, request.requester))
+    peers = evenly_spaced(torch.tensor(from_owner), _LEAST_PEERS)
+
+    def losses(source: "TrainedRun | Outcome") -> Tensor:
+        params = personalized_params(source.state.params, source.personal)
+        with limited_threads(run.config.threads), on_run_device(run.config):
+            return run.model.predict_all(params[peers], texts).mean(0)
+
+    after, before = losses(outcome), losses(run)
+    text = f"{after.mean():.4f}, before {before.mean():.4f}"
+    if outcome.reference is not None:
+        text += f", retrained {losses(outcome.reference).mean():.4f}"
+    worse = int((after > _WORSE_FACTOR * before + _WORSE_NATS).sum())
+    text += f"; clearly worse on {worse} of {len(texts)}"
+    if len(texts) < len(retained) or len(peers) < len(members):
+        text += f" (of {len(retained):,} retained samples, at {len(peers)} peers)"
+    return {"retain loss": text}
 
 
 def _is_scored(run: TrainedRun, params: Tensor, total: int) -> bool:

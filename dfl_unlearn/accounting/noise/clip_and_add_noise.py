@@ -125,6 +125,11 @@ class GaussianRelease:
         rate: Poisson sampling rate: the probability that the value depends on the
             forget set at all. The choice is secret and noise is added either way. Below
             1 only in simulated mode.
+
+    Example:
+        >>> from dfl_unlearn import GaussianRelease
+        >>> GaussianRelease(sensitivity=0.1, noise_std=0.5).shift(650)
+        0.1
     """
 
     sensitivity: float

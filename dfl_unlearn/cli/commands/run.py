@@ -66,6 +66,10 @@ def run(
 
     Example: [bold]dfl-unlearn run ring.toml topology.use=torus topology.n=16[/bold].
     Every run folder contains a [bold]config.toml[/bold] that this command accepts.
+
+    From a CSV file: save this line as study.toml, with your names, and run that file.
+
+    data = {use = "table", file = "rows.csv", label = "ill", peer = "site"}
     """
     set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn._core.files.config_file import to_toml

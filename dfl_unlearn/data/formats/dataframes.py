@@ -1,7 +1,7 @@
 """Conversion of DataFrames with label, feature and peer columns into datasets."""
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -54,7 +54,7 @@ from dfl_unlearn.data.sample_checksums import (
 )
 from dfl_unlearn.data.source_records import Index, fingerprinted_id
 from dfl_unlearn.data.table_preprocessing import Statistics, TablePreprocessing
-from dfl_unlearn.errors import DataError, InvalidArgumentError
+from dfl_unlearn.errors import DataError, DflUnlearnError, InvalidArgumentError
 
 _LOG = logging.getLogger(__name__)
 
@@ -246,6 +246,49 @@ def dataset_from_dataframes(
             split_seed=split_seed,
         ),
     )
+
+
+def table_problems(
+    frame: Any, columns: ColumnRoles, options: Mapping[str, Any]
+) -> list[str]:
+    """Return the messages of all independent checks that a table fails."""
+    place, missing, problems = "the table", options.get("missing", "refuse"), []
+    try:
+        frame, _ = _normalize_frame(frame, place, columns.id)
+        columns, features = _resolve_columns(frame, columns, by_id=True)
+    except DataError:
+        return []  # nothing else can be checked
+    complete = frame.dropna(subset=[*features, *columns.labels])
+    if complete.empty:
+        return []
+    chosen = () if isinstance(columns.one_hot, bool) else columns.one_hot
+    inputs, categories = [] if columns.text else features, columns.categories
+    numeric = [*(x for x in inputs if x not in chosen), *columns.labels]
+    complete = with_numeric_types(complete, numeric)
+    classes = options.get("num_classes"), options.get("classes")
+    checks: list[Callable[[], object]] = [
+        lambda: with_declared_categories(
+            place, frame, categories, refuse=missing == "refuse"
+        ),
+        lambda: (
+            missing == "refuse"
+            and _select_complete_rows(frame, columns, features, missing, place)
+        ),
+        lambda: _reject_totals_and_infinities((place, complete), numeric),
+        lambda: _encode_label_columns({place: complete}, columns, *classes),
+        lambda: (
+            inputs
+            and plan_inputs(
+                [complete], inputs, columns.one_hot, dates=False, categories=categories
+            )
+        ),
+    ]
+    for check in checks:
+        try:
+            check()
+        except DflUnlearnError as error:
+            problems.append(str(error))
+    return problems
 
 
 def _validated_split_seed(

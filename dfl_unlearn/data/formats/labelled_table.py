@@ -10,7 +10,11 @@ from typing import Any, Literal
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.datasets import Dataset, datasets, with_split_seed
 from dfl_unlearn.data.formats.column_names_and_types import folded
-from dfl_unlearn.data.formats.dataframes import ColumnRoles, dataset_from_dataframes
+from dfl_unlearn.data.formats.dataframes import (
+    ColumnRoles,
+    dataset_from_dataframes,
+    table_problems,
+)
 from dfl_unlearn.data.formats.one_hot_and_column_statistics import validated_categories
 from dfl_unlearn.data.formats.parquet_table import read_parquet
 from dfl_unlearn.data.labels import (
@@ -18,7 +22,7 @@ from dfl_unlearn.data.labels import (
     inferred_task_assumption,
     targets_could_be_classes,
 )
-from dfl_unlearn.errors import InvalidArgumentError, UnsupportedFormatError
+from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedFormatError
 
 _CSV = (".csv", ".tsv", ".txt", ".data", ".tab")
 
@@ -195,7 +199,12 @@ def _build(
         else each
         for k, each in enumerate((table, test))
     )
-    dataset = dataset_from_dataframes(train, test, columns, **options)
+    try:
+        dataset = dataset_from_dataframes(train, test, columns, **options)
+    except DataError as error:
+        problems = dict.fromkeys([str(error), *table_problems(train, columns, options)])
+        error.args = (". Also: ".join(problems),)
+        raise
     return _noting_task_from_spelling(dataset, table)
 
 

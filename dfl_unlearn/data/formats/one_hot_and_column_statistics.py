@@ -108,7 +108,8 @@ def plan_inputs(
     chosen = (texts if one_hot else []) if isinstance(one_hot, bool) else list(one_hot)
     chosen = [name for name in chosen if name not in declared]
     if left := [name for name in texts if name not in (*chosen, *declared)]:
-        raise DataError(_not_numbers_message(first[left[0]]))
+        more = f". Also: the columns {validate.safe_repr(left[1:])} hold no numbers"
+        raise DataError(_not_numbers_message(first[left[0]]) + more * (len(left) > 1))
     inputs: list[Input] = []
     for name in names:
         if name not in chosen:

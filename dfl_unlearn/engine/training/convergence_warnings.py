@@ -63,6 +63,19 @@ def convergence_warning(run: TrainedRun) -> str:
     return ""
 
 
+def was_still_improving(run: TrainedRun) -> bool:
+    """Return whether the stored curve rose clearly in its last quarter."""
+    if run.history is None or not run.history_is_current or run.carried_out:
+        return False
+    rounds, scores = run.history.rounds, run.history.accuracy.mean(axis=1)
+    if subset := run.info.get("arithmetic", {}).get(CURVE):
+        rounds, scores = rounds[:-1], scores[:-1]  # the last point has other samples
+    earlier = scores[rounds <= 0.75 * rounds.max(initial=0)]
+    return bool(len(earlier)) and is_score_clearly_better(
+        run, scores[-1], earlier[-1], rows=subset
+    )
+
+
 def format_score(run: TrainedRun, score: float) -> str:
     """Format a score: an accuracy in percent, an error or loss without its minus."""
     if run.score == "accuracy":

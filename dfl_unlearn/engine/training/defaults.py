@@ -8,6 +8,7 @@ uses the test samples that its scale came from.
 """
 
 import math
+from dataclasses import replace
 
 import torch
 from torch import nn
@@ -19,6 +20,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import largest_second_moment
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.input_reconciliation import float_labels_to_classes
+from dfl_unlearn.engine.trainers.interface import Trainer
 from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
@@ -36,6 +38,7 @@ MOST_STEPS = 10
 """Local steps per round: fewer rounds get more steps, up to ``MOST_STEPS``."""
 
 _BATCH = 32
+_PRIVATE_RATE = 0.5
 
 
 def converging(
@@ -44,6 +47,7 @@ def converging(
     *,
     rounds: int | None = None,
     seed: int = 0,
+    trainer: Trainer | None = None,
 ) -> SimulationConfig:
     """Return the default configuration of ``simulate`` for this data and model.
 
@@ -59,6 +63,8 @@ def converging(
         rounds: Number of gossip rounds; by default 1,000 for linear models and 300 for
             neural networks.
         seed: Seed of all randomness in the run.
+        trainer: Another trainer than the default. A private one gets one plain step
+            per round at a constant rate, and by default 100 rounds.
 
     Returns:
         The configuration; modify it with ``dataclasses.replace``.
@@ -71,6 +77,18 @@ def converging(
     validate.of_type(PeerData, data=data)
     data = float_labels_to_classes(model, data)
     model = as_model(model, data)
+    if trainer is not None:
+        plain = SimulationConfig(trainer=trainer, seed=seed)
+        if plain.private is None:
+            return replace(
+                converging(data, model, rounds=rounds, seed=seed), trainer=trainer
+            )
+        # Clipping bounds a step by the rate times clip_norm, whatever the inputs.
+        rate = _PRIVATE_RATE if data.num_classes else plain.local.learning_rate
+        local = LocalSteps(learning_rate=rate / max(1.0, plain.private.clip_norm))
+        return replace(
+            plain, local=local, rounds=plain.rounds if rounds is None else rounds
+        )
     if isinstance(model, RidgeHead):  # local steps are used only after a request
         local = LocalSteps(
             steps=STEPS, learning_rate=_default_optimizer(data, model, 1)[1]

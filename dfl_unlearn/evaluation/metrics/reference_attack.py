@@ -38,8 +38,12 @@ def auc_chance_margin(view: EvaluationView) -> Tensor:
     """Distance from 0.5 within which chance keeps 95 % of membership attacks' AUCs.
 
     If k members and m non-members come from one distribution, the Mann-Whitney
-    statistic has the variance (k + m + 1) / (12 k m).
+    statistic has the variance (k + m + 1) / (12 k m). It is NaN if a forgotten record
+    has several rows, which are not independent.
     """
+    ids = () if view.data.ids is None else view.data.ids[view.request.mask(view.data)]
+    if len(set(ids)) < len(ids):
+        return torch.tensor(math.nan, dtype=torch.float64)
     k, m = map(len, loss_attack_samples(view) or ((), ()))
     variance = (k + m + 1) / (12 * k * m) if k * m else math.nan
     return torch.tensor(1.96 * math.sqrt(variance), dtype=torch.float64)

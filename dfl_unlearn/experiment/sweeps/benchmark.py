@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.dataclass_parsing import declared_settings
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.config import SimulationConfig
@@ -21,6 +20,7 @@ from dfl_unlearn.experiment import (
     build_parts,
     resolved_requests,
 )
+from dfl_unlearn.experiment.config_files import lacks_size, peers_in_table
 from dfl_unlearn.experiment.in_memory_inputs import OBJECT, holding, object_key
 from dfl_unlearn.experiment.protocol_arguments import USUAL, listed_protocols
 from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables
@@ -39,7 +39,6 @@ from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan
 from dfl_unlearn.reporting.results.sweep_view import PLAN
 from dfl_unlearn.reporting.results.ties import NOISE_FLOOR_PROTOCOL
 from dfl_unlearn.simulation.simulator import plan_training
-from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.tracing.influence_trace import InfluenceMode
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 from dfl_unlearn.unlearning.algorithm_release import active_release, algorithms_of
@@ -363,19 +362,11 @@ def _training(config: object, rounds: int | None) -> object:
     return config
 
 
-def _lacks_size(table: Any) -> bool:
-    """Return whether a topology's table names a family, but no number of peers."""
-    name = table.get("use", "") if isinstance(table, dict) else ""
-    if name == "single" or name not in topologies or "n" in table:
-        return False
-    return "n" in declared_settings(topologies.get(name))
-
-
 def _in_each_size(graphs: Sequence[Any], sizes: Sequence[int]) -> list[Any]:
     """Return each family in every size, and each other graph once."""
     for size in sizes:
         validate.integer(peers=size, at_least=1)
-    if len(sizes) > 1 and not any(map(_lacks_size, graphs)):
+    if len(sizes) > 1 and not any(map(lacks_size, graphs)):
         raise InvalidArgumentError(
             f"peers: must apply to a topology, got {validate.safe_repr(sizes)} for "
             "graphs of a fixed size; name a family such as 'ring', or leave peers out"
@@ -383,7 +374,7 @@ def _in_each_size(graphs: Sequence[Any], sizes: Sequence[int]) -> list[Any]:
     sized = []
     for table in graphs:
         sized += (
-            [{**table, "n": int(n)} for n in sizes] if _lacks_size(table) else [table]
+            [{**table, "n": int(n)} for n in sizes] if lacks_size(table) else [table]
         )
     return sized
 
@@ -409,8 +400,9 @@ def _points(
             point["topology"] = {**table, "n": table.get("n", 1)}
             if size("data", point["data"]) not in (None, 1):
                 point["data"] = _pooled(point["data"]["name"], objects)
-        elif _lacks_size(table):
-            n = peers or size("data", point["data"]) or graphs or _PEERS
+        elif lacks_size(table):
+            n = peers or size("data", point["data"]) or graphs
+            n = n or peers_in_table(point["data"]) or _PEERS
             point["topology"] = {**table, "n": n}
     return points
 

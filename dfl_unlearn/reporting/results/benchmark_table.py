@@ -1,6 +1,7 @@
 """The method-by-metric table of a sweep, with means and deviations over its seeds."""
 
 import math
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -81,7 +82,7 @@ from dfl_unlearn.reporting.results.weak_forgetting_warning import (
 )
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.cost import Cost
-from dfl_unlearn.unlearning.forgetting_note import TRIGGER
+from dfl_unlearn.unlearning.forgetting_note import AT_OWNER, TRIGGER
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.tuned_settings import TUNING_SEED
 
@@ -257,7 +258,9 @@ class BenchmarkTable(ExportableTable):
         write_file(Path(path), frame_to_csv(self.to_frame()))
         return Path(path)
 
-    def _text_table(self, metrics: Iterable[str] | None = None) -> TextTable:
+    def _text_table(
+        self, metrics: Iterable[str] | None = None, *, printed: bool = False
+    ) -> TextTable:
         over = counted(len(self.view.seeds), "seed")
         if any(t.group != t.request_id for b in self.blocks for t in b.trials):
             over += " and the peers forgotten in turn"
@@ -271,6 +274,7 @@ class BenchmarkTable(ExportableTable):
             self.notes,
             over="" if over == "1 seed" else over,
             metrics=metrics,
+            printed=printed,
         )
 
     def _best_metrics(self) -> Iterator[list[str]]:
@@ -373,7 +377,7 @@ def _judged_rows(rows: Sequence[Row], done: Sequence[Trial]) -> Iterator[Row]:
         match = None
         if signal and replicated and own:
             match = match_of(((t.case.seed, t.scores) for t in own), signal, row.world)
-            match = match._replace(complete=not row.reason)
+            match = match._replace(complete=not row.reason, exact=row.is_exact)
         yield replace(row, attack=attack, match=match)
 
 
@@ -491,12 +495,22 @@ def _forgetting_notes(blocks: Sequence[Block]) -> Iterator[str]:
                 before=means.get("before", {}),
                 after=row.scores,
                 retrained=means.get("retrained") or means.get("retrain", {}),
-            ):
+            ) or _note_at_an_owner(block, row):
                 notes.setdefault(row.method, []).append(note)
     firsts = without_repeated_advice(own[0] for own in notes.values())
     for note, own in zip(firsts, notes.values(), strict=True):
         others = counted(len(own) - 1, "more setting")
         yield note + f" This also concerns {others}." * (len(own) > 1)
+
+
+def _note_at_an_owner(block: Block, row: Row) -> str:
+    """Return what a case of this row noted about an owner, which means can hide."""
+    label = re.escape(row.method.partition(" ")[0])
+    for case in (trial.case for trial in block.trials if trial.method == row.method):
+        for note in case.notes:
+            if re.match(rf"(With )?{label}[ ,].*{AT_OWNER}", note):
+                return f"{block.title}, seed {case.seed}: {note}"
+    return ""
 
 
 def _study_notes(view: SweepView, blocks: Sequence[Block]) -> Iterator[str]:

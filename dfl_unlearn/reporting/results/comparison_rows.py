@@ -4,7 +4,7 @@ A comparison is a benchmark with one seed and one setting: each cell has one val
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from functools import cached_property
@@ -20,6 +20,7 @@ from dfl_unlearn.reporting.results.best_values import best_rows, competes
 from dfl_unlearn.reporting.results.default_attack import (
     CHANCE,
     LOSS_ATTACK,
+    NO_LEAKAGE,
     REFERENCE_ATTACK,
     describe_chance,
 )
@@ -41,6 +42,7 @@ from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.cost import LOWER_BOUND, LOWER_BOUND_REASON, TIME, Cost
 from dfl_unlearn.unlearning.forgetting_note import CLASS, CLEAR_DROP, TRIGGER
+from dfl_unlearn.unlearning.printed_names import with_method_names
 
 Scores = Mapping[str, float]
 
@@ -291,6 +293,11 @@ class Row:
         return self.time_is_lower_bound and column.metric == TIME
 
     @property
+    def is_exact(self) -> bool:
+        """Whether all its runs are exact, if only under conditions."""
+        return self.claim == "exact" or self.epsilon == 0
+
+    @property
     def privacy_columns(self) -> dict[str, float]:
         """What the row of a private run adds to a data frame."""
         epsilon = self.retained_epsilon
@@ -434,6 +441,7 @@ def text_table(
     over: str = "",
     metrics: Iterable[str] | None = None,
     reference: Row | None = None,
+    printed: bool = False,
 ) -> TextTable:
     """Return the table that is printed and exported.
 
@@ -444,7 +452,9 @@ def text_table(
         over: What the runs of a row are, e.g. ``3 seeds``; "" for a single run.
         metrics: The columns to keep, by metric name; None keeps all.
         reference: The retrained model's row, which the only section may leave out.
+        printed: Whether to shorten it for reading, unlike an export.
     """
+    shorten: Callable[[str], str] = with_method_names if printed else str
     requested = {column.metric: column for column in named}
     if metrics is None:
         sections = [
@@ -461,6 +471,8 @@ def text_table(
         for column in (*_METRICS, *added, *COSTS)
         if any(column.metric in row.cells for row in rows)
     }
+    if printed and metrics is None and RECOVERY not in requested:
+        measured.pop(RECOVERY, None)
     chosen = list(measured if metrics is None else metrics)
     chosen = [metrics] if isinstance(metrics, str) else chosen
     for name in chosen:
@@ -471,7 +483,7 @@ def text_table(
     judged = metrics is None and any(row.match for row in rows)
 
     def cells(row: Row, retrained: Scores) -> list[str]:
-        name = row.method if row.world == "after" else f"({row.method})"
+        name = shorten(row.method) if row.world == "after" else f"({row.method})"
         if not row.runs:  # a note gives the details
             return [name, row.reason.partition(":")[0]]
         texts = {column: row.text(column) for column in columns}
@@ -501,9 +513,11 @@ def text_table(
         caption += " (k/n): only k of n runs have a value."
     if any(row.is_lower_bound(column) for row in rows for column in columns):
         caption += f" {LOWER_BOUND_CAPTION}"
-    ranges = (_chance(section, chosen, reference) for _, section in sections)
+    ranges = [_chance(section, chosen, reference) for _, section in sections]
     if chance := describe_chance(ranges):
         caption += f" An {chance}."
+        if any(map(_has_exact_outlier, (own for _, own in sections), ranges)):
+            caption += f" {NO_LEAKAGE}"
     ties = describe_ties(
         replicated=bool(over),
         noise_floor=any(row.method == NOISE_FLOOR for row in rows),
@@ -533,10 +547,10 @@ def text_table(
             *[RETAINED_EPSILON] * private,
             "guarantee",
         ],
-        sections=[(title, lines(section)) for title, section in sections],
+        sections=[(shorten(title), lines(section)) for title, section in sections],
         caption=caption,
         legend=legend | row_legend(rows),
-        notes=notes,
+        notes=[*map(shorten, notes)],
         leading=leading,
         split_at=1 + leading + sum(column not in COSTS for column in columns),
         directions={
@@ -571,6 +585,12 @@ def _chance(
     retrained = _retrained_rows(rows, reference)
     scores = retrained[0].scores if retrained and attack in shown else {}
     return scores.get(attack, math.nan), scores.get(CHANCE, math.nan)
+
+
+def _has_exact_outlier(rows: Sequence[Row], chance: tuple[float, float]) -> bool:
+    (centre, margin), attack = chance, _shown_attack(rows)
+    values = (row.scores.get(attack, centre) for row in rows if row.is_exact)
+    return any(abs(value - centre) > margin for value in values)
 
 
 def _retrained_rows(rows: Sequence[Row], reference: Row | None) -> list[Row]:

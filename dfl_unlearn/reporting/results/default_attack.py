@@ -4,7 +4,6 @@ The reference attack ranks differences however small. It needs members and non-m
 from one distribution, and otherwise accuses even an exact retraining.
 """
 
-import math
 from collections.abc import Iterable
 
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -13,6 +12,10 @@ from dfl_unlearn.unlearning.forgetting_scores import forgets_poison
 LOSS_ATTACK = "mia-loss-auc"
 REFERENCE_ATTACK = "mia-reference-auc"
 CHANCE = "auc-chance-margin"
+NO_LEAKAGE = (
+    "An exact result lies outside. That is not leakage: the range does not hold for "
+    "this request."
+)
 
 
 def suitable_attack(kind: str, *, poisoned: bool) -> str:
@@ -29,7 +32,8 @@ def attack_for(outcome: Outcome) -> str:
 
 def describe_chance(settings: Iterable[tuple[float, float]]) -> str:
     """Describe the range, given retraining's AUC and the margin in each setting."""
-    known = [pair for pair in settings if math.isfinite(sum(pair))]
+    # A range that covers 0 to 1 excludes nothing. NaN fails the comparison too.
+    known = [(auc, margin) for auc, margin in settings if margin < max(auc, 1 - auc)]
     if not known:
         return ""
     if len(known) == 1:

@@ -24,7 +24,8 @@ MATCH_TITLES = ("left (points)", "accuracy (points)", "matches retraining")
 MATCH_CAPTION = (
     "Left (attack success, or accuracy on the forgotten class) and accuracy (on the "
     "other classes) are differences from retraining, with 90 % intervals. A protocol "
-    "matches if the first lies within ±2 points and the second above -1."
+    "matches if the first lies within ±2 points and the second above -1; an exact "
+    "one needs only the second."
 )
 
 
@@ -59,16 +60,17 @@ class Match(NamedTuple):
     left: Interval
     accuracy: Interval
     complete: bool = True
+    exact: bool = False  # then nothing is left, whatever the model's ordinary errors
 
     @property
     def verdict(self) -> str:
         """``yes`` within both margins, ``no`` wholly outside one, else ``unclear``."""
-        left, accuracy, complete = self
-        remembers = abs(left.mean) - left.radius > LEFT_MARGIN
+        left, accuracy, complete, exact = self
+        remembers = not exact and abs(left.mean) - left.radius > LEFT_MARGIN
         is_worse = accuracy.mean + accuracy.radius < -ACCURACY_MARGIN
         if remembers or is_worse:
             return "no"
-        forgets = abs(left.mean) + left.radius <= LEFT_MARGIN
+        forgets = exact or abs(left.mean) + left.radius <= LEFT_MARGIN
         is_as_good = accuracy.mean - accuracy.radius >= -ACCURACY_MARGIN
         return "yes" if forgets and is_as_good and complete else "unclear"
 

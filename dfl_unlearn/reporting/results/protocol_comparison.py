@@ -57,6 +57,7 @@ from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 from dfl_unlearn.unlearning.accuracy_loss import LOST_ACCURACY
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.forgetting_note import CLASS, TRIGGER
+from dfl_unlearn.unlearning.forgetting_scores import ForgettingScores
 from dfl_unlearn.unlearning.protocols.rr_du.token_updates import ROUTE_NOTE
 from dfl_unlearn.unlearning.tuned_settings import tuning_seed_note
 
@@ -71,6 +72,7 @@ _ORIGINAL_GRAPH = (
     "nodes, edges and features can still be recognized."
 )
 _NEAR_CHANCE = 0.05
+_LEAST_SAMPLES = 10  # for a conclusion from an accuracy
 
 
 class _Measured(NamedTuple):
@@ -118,6 +120,8 @@ class ComparisonTable:
         title: str,
         missing: Sequence[Row] = (),
         metrics: Iterable[str] | None = None,
+        *,
+        printed: bool = True,
     ) -> TextTable:
         """Return the text table; ``missing`` are the protocols without a result."""
         sections = [(title, (*self.displayed_rows, *missing))]
@@ -127,6 +131,7 @@ class ComparisonTable:
             self.notes,
             metrics=metrics,
             reference=self.reference,
+            printed=printed,
         )
 
     @property
@@ -205,14 +210,15 @@ def case_notes(
         for outcome, table in zip(outcomes, tables, strict=True)
     ]
     tuned = (tuning_seed_note(one.protocol, run.config.seed) for one in outcomes)
-    return list(filter(None, [sign and _unconverged_note(sign), *idle, *tuned]))
+    return list(filter(None, [sign and _unconverged_note(run, sign), *idle, *tuned]))
 
 
-def _unconverged_note(sign: str) -> str:
+def _unconverged_note(run: TrainedRun, sign: str) -> str:
+    trainer = ", trainer=..." * (run.config.private is not None)
     return (
         f"{UNCONVERGED}: {sign}. Any improvement here comes from further training, not "
         "from unlearning; train for more rounds, with the settings of converging(data, "
-        "model) or, in an experiment, training.converge = true."
+        f"model{trainer}) or, in an experiment, training.converge = true."
     )
 
 
@@ -322,9 +328,21 @@ def _table_notes(
     if sign := view.convergence_warning or _describe_beating_baselines(
         run, reference_rows, tried
     ):
-        yield _unconverged_note(sign)
+        yield _unconverged_note(run, sign)
     if _retraining_changes_nothing(reference_rows):
-        yield _uninformative_forget_accuracy_note(run, reference_rows[0].scores)
+        samples = max(r.outcome.request.size(run.data) for r in tried if r.outcome)
+        yield _uninformative_forget_accuracy_note(
+            run, reference_rows[0].scores, samples
+        )
+    if unjudged := [
+        row.method
+        for row in tried
+        if row.outcome
+        and row.outcome.reference is None
+        and ForgettingScores(row.outcome).why_unjudged()
+    ]:
+        names = _join_names(unjudged)
+        yield f"Forgetting by {names} is not judged without reference=True."
     yield from without_repeated_advice(
         outcome_forgetting_note(row.method, row.outcome, table)
         for row, _, table in results
@@ -398,12 +416,13 @@ def _retraining_changes_nothing(reference_rows: Sequence[Row]) -> bool:
 
 
 def _uninformative_forget_accuracy_note(
-    run: TrainedRun, before: Mapping[str, float]
+    run: TrainedRun, before: Mapping[str, float], samples: int
 ) -> str:
     """Explain why the original and the retrained model have one forget accuracy."""
     start = "Even retraining hardly changes the forget accuracy"
     labels = run.data.test.labels
-    if not run.data.num_classes or run.data.label_columns or not len(labels):
+    is_small = min(samples, len(labels)) < _LEAST_SAMPLES
+    if not run.data.num_classes or run.data.label_columns or is_small:
         return f"{start}, so that column cannot show unlearning here."
     chance = int(labels.bincount().max()) / len(labels)
     part = min(("test", "forget"), key=lambda s: before.get(f"{s}-accuracy", 1))

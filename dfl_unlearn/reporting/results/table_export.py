@@ -14,7 +14,9 @@ class ExportableTable(ABC):
     """A table of protocols that prints itself, and exports LaTeX and Markdown."""
 
     @abstractmethod
-    def _text_table(self, metrics: Iterable[str] | None = None) -> TextTable:
+    def _text_table(
+        self, metrics: Iterable[str] | None = None, *, printed: bool = False
+    ) -> TextTable:
         """Return the table, with all columns or those of ``metrics``."""
 
     @abstractmethod
@@ -64,11 +66,11 @@ class ExportableTable(ABC):
 
     def __repr__(self) -> str:
         """Return the table, its legend and the notes."""
-        return self._text_table().to_text()
+        return self._text_table(printed=True).to_text()
 
     def _repr_html_(self) -> h.Html:
         """Return the table and the notes as HTML, for notebooks and reports."""
-        return self._text_table().to_html()
+        return self._text_table(printed=True).to_html()
 
     def _export(self, text: str, path: str | Path | None) -> str:
         if crashed := dict.fromkeys(self._crashed()):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.evaluation.tables.metric_table import WORLDS, ResultsTable
 from dfl_unlearn.reporting.results.run_view import network_scores
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.forgetting_note import TITLES, forgetting_note
@@ -15,9 +15,31 @@ def outcome_forgetting_note(name: str, outcome: Outcome, table: ResultsTable) ->
     """Return ``forgetting_note`` for an outcome and its metrics."""
     means = {str(k): scores for k, scores in network_scores(table, TITLES).items()}
     note = note_on_outcome(name, outcome, means)
-    if note or outcome.reference is not None:
-        return note
-    return ForgettingScores(outcome).note(name)
+    if outcome.reference is None:
+        return note or ForgettingScores(outcome).note(name)
+    return note or next(filter(None, _notes_at_owners(name, outcome, table)), "")
+
+
+def _notes_at_owners(name: str, outcome: Outcome, table: ResultsTable) -> Iterator[str]:
+    scores: dict[int, dict[str, dict[str, float]]] = {
+        owner: {world: {} for world in WORLDS} for owner in outcome.request.peers
+    }
+    for row in table.rows:
+        if row["peer"] in scores and row["metric"] in TITLES:
+            scores[row["peer"]][row["world"]][row["metric"]] = row["value"]
+    samples = outcome.request.size(outcome.run.data)
+    for owner, own in scores.items():
+        # Only a finding is worth a pass over a request that may have many owners.
+        before, after, retrained = own.values()
+        if forgetting_note(
+            name,
+            "none",
+            before=before,
+            after=after,
+            retrained=retrained,
+            samples=samples,
+        ):
+            yield note_on_outcome(name, outcome, own, owner=owner)
 
 
 def without_repeated_advice(notes: Iterable[str]) -> Iterator[str]:

@@ -145,7 +145,11 @@ def _graph_requests(run: TrainedRun) -> dict[str, ForgetRequest]:
 
 def _request_lines(run: TrainedRun) -> Iterator[str]:
     labels = run.topology.labels
-    for past, certificate in zip(run.carried_out, run.certificates, strict=True):
+    certificates = run.certificates
+    for k, (past, certificate) in enumerate(
+        zip(run.carried_out, certificates, strict=True)
+    ):
+        covered = "" if past.pending else _later_retraining(certificates[k + 1 :])
         samples = sum(past.rows.values())
         held_out = not samples and run.data.preprocessing is not None
         size = "only test samples" if held_out else counted(samples, "sample")
@@ -153,9 +157,11 @@ def _request_lines(run: TrainedRun) -> Iterator[str]:
             size = describe_request(on_graph, labels)
         head = f"- {past.request_id}, {size}"
         if certificate is None:
-            yield f"{head}: no certificate, so the models may still depend on them"
+            doubt = ", so the models may still depend on them"
+            yield f"{head}: no certificate{covered or doubt}"
         else:
-            yield f"{head}: {_status(certificate)}, by {certificate.method}"
+            covered *= certificate.status != "exact"
+            yield f"{head}: {_status(certificate)}, by {certificate.method}{covered}"
         owners = (f"{n:,} of {format_peer(labels, i)}" for i, n in past.rows.items())
         if samples:
             yield f"  Samples: {', '.join(owners)}"
@@ -166,6 +172,18 @@ def _request_lines(run: TrainedRun) -> Iterator[str]:
             f"{_status(certificate)}, without changing the models"
         )
         yield from _guarantee_lines(certificate)
+
+
+def _later_retraining(later: Sequence[Certificate | None]) -> str:
+    """Name the first request that trained anew, without all earlier forget sets."""
+    for each in filter(None, later):
+        if each.epsilon == 0 and each.method in (
+            "retrain",
+            "fast-retrain",
+            "short-retrain",
+        ):
+            return f"; covered by the retraining of {each.request_id} ({_status(each)})"
+    return ""
 
 
 def _status(certificate: Certificate) -> str:

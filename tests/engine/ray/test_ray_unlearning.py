@@ -16,7 +16,7 @@ PROTOCOLS = ["retrain", "short-retrain", REWIND, dfl.FineTune(rounds=20)]
 def trained(*faults):
     data = dfl.PeerData.load("digits", 8, "dirichlet")
     config = dfl.SimulationConfig(
-        rounds=6,
+        rounds=20,
         block_peers=4,
         local=dfl.LocalSteps(momentum=0.9),
         faults=dfl.FaultPlan(models=faults),
@@ -43,9 +43,7 @@ def test_one_ray_serves_a_comparison_although_a_worker_dies(lossy, monkeypatch, 
     inline = dfl.compare(run, REQUEST, PROTOCOLS, reference=not lossy)
     sessions = recorded(monkeypatch, runtime, "_start_session")
     backends = recorded(monkeypatch, RayBackend, "start")
-    monkeypatch.setenv(
-        FAULT, "worker:5:after-compute:1" if lossy else "worker:15:after-compute:1"
-    )
+    monkeypatch.setenv(FAULT, f"worker:{5 if lossy else 25}:after-compute:1")
     spread = dfl.compare(run, REQUEST, PROTOCOLS, reference=not lossy, execution=RAY)
     assert (len(sessions), len(backends)) == (1, len(PROTOCOLS))
     assert any(backend.rebuilt for backend in backends)
