@@ -862,6 +862,8 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
             f"; classes 0 to {data.num_classes - 1} are the labels "
             f"{validate.safe_repr(data.classes)}"
         )
+    if isinstance(run.model, ModelOnGraph) and (cut := run.model.cut_ratio):
+        facts["data"] += f"; {100 * cut:.1f} % of the edges were dropped between peers"
     if is_standardized(data):
         facts["data"] += "; standardized, so raw rows need module(..., preprocess=True)"
     if run.model.replaced:

@@ -47,6 +47,7 @@ from dfl_unlearn.topology.input_conversion import as_topology
 from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_4,
+    VERSION_0_5,
     active_release,
     uses_algorithms_of_0_3,
 )
@@ -85,6 +86,8 @@ def build_parts(
         given = held_object("model", experiment.model)
         if uses_algorithms_of_0_3():  # a case of a sweep that passed flat targets
             given = with_rules_of_0_3(with_column_targets(given, ()), data)
+        if active_release() <= VERSION_0_5 and isinstance(given, FlatModel):
+            given = given.with_inputs_of_0_5()
         if active_release() <= VERSION_0_4 and isinstance(given, FlatModel):
             given = given.without_stored_start().with_whole_batches()
         data = float_labels_to_classes(given, data)

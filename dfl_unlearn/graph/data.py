@@ -390,6 +390,8 @@ def sorted_edges(pairs: NDArray[np.integer]) -> NDArray[np.int64]:
 def node_indices(chosen: Any, n: int) -> NDArray[np.int64]:
     """Return node indices, in order, from indices or a boolean or 0/1 mask."""
     given = np.asarray(chosen)
+    if given.dtype == object:  # e.g. a column of pandas
+        given = np.array(given.tolist())
     mask = given.dtype == np.bool_ or (
         n > 2 and given.shape == (n,) and bool(((given == 0) | (given == 1)).all())
     )

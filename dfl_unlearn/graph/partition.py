@@ -148,6 +148,7 @@ def peers_of(
     """
     graph = parts.separated()
     model = GraphModel(backbone, graph, l2=l2)
+    model.cut_ratio = parts.cut_ratio
     held = [model.nodes(graph.train & (parts.owner == k)) for k in range(parts.peers)]
     data = PeerData.from_tensors(
         [(rows.inputs, rows.labels) for rows in held],

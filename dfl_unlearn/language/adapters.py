@@ -1,6 +1,7 @@
 """LoRA adapters on a transformers model: adding one, keeping one, and merging."""
 
 import copy
+import warnings
 from typing import Any, cast
 
 import torch
@@ -59,6 +60,11 @@ def with_new_adapter(
     adapted: nn.Module = get_peft_model(
         copy.deepcopy(network, shared), cast(Any, adapter)
     )
+    return prepared_for(aggregation, adapted)
+
+
+def prepared_for(aggregation: Aggregation, adapted: nn.Module) -> nn.Module:
+    """Freeze or extend a fresh adapter in place, as its aggregation needs."""
     if aggregation == "freeze_a":
         generator = RngTree(0).torch("init")  # the same at all peers
         for name, parameter in adapted.named_parameters():
@@ -78,6 +84,16 @@ def has_trained_adapter(network: nn.Module) -> bool:
         bool(value.any())
         for name, value in network.state_dict().items()
         if "lora_B" in name or "lora_embedding_A" in name
+    )
+
+
+def has_only_plain_factors(network: Any) -> bool:
+    """Return whether an adapter is factors A and B alone, with one alpha / rank."""
+    extras = "lora_embedding", "lora_magnitude", "modules_to_save", "trainable_tokens"
+    names = (name for name, _ in network.named_parameters())
+    return not any(extra in name for name in names for extra in extras) and not any(
+        each.use_rslora or each.rank_pattern or each.alpha_pattern
+        for each in network.peft_config.values()
     )
 
 
@@ -146,4 +162,23 @@ def unfreeze_and_merge_residuals(network: Any) -> Any:
             part.weight.data = part.weight.data + turned.detach().to(part.weight)
             delattr(part, "residual")
             part._forward_hooks.clear()
+    return network
+
+
+def with_adapter_merged(network: Any) -> Any:
+    """Merge an adapter in place, and untie the embeddings if it changes one side."""
+    head = unfreeze_and_merge_residuals(network).get_output_embeddings()
+    for weight in head.parameters():
+        weight.data = weight.data.clone()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*(tie_word_embeddings|no longer tied)")
+        configs = network.config, network.config.get_text_config()
+        was_tied = any(getattr(each, "tie_word_embeddings", False) for each in configs)
+        network = network.merge_and_unload()
+    inputs, head = network.get_input_embeddings(), network.get_output_embeddings()
+    is_tied = was_tied and head.weight.equal(inputs.weight)
+    if is_tied:
+        head.weight = inputs.weight
+    for config in configs:
+        config.tie_word_embeddings = is_tied
     return network

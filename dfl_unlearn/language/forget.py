@@ -70,9 +70,13 @@ def forget(
             f"method: must be one for texts, got {methods.name_of(chosen)!r}, which "
             "is for graph neural networks; use npo, sim-npo or grad-diff"
         )
-    gone = np.unique(np.asarray(texts, dtype=np.int64))
+    gone = np.unique(model.indices(texts))
     every = np.arange(len(model.texts))
-    kept = np.setdiff1d(every, gone) if retain is None else np.unique(retain)
+    kept = (
+        np.setdiff1d(every, gone)
+        if retain is None
+        else np.unique(model.indices(retain))
+    )
     wrong = np.concatenate([np.setdiff1d(gone, every), np.intersect1d(gone, kept)])
     if len(wrong):
         raise InvalidForgetSetError(

@@ -21,6 +21,19 @@ from dfl_unlearn.language.texts import Encoded, Encoder, QAPair
 _MOST_PROMPTS = 64
 _MOST_TOKENS = 2**14  # in the attention cache; only the last position has logits
 _REPORTED_LIMIT: WeakKeyDictionary[Encoder, int] = WeakKeyDictionary()
+_NO_PENALTIES = {  # whatever the checkpoint's generation_config says
+    "repetition_penalty": 1.0,
+    "encoder_repetition_penalty": 1.0,
+    "no_repeat_ngram_size": 0,
+    "encoder_no_repeat_ngram_size": 0,
+    "min_length": 0,
+    **dict.fromkeys(
+        ("min_new_tokens", "penalty_alpha", "sequence_bias", "bad_words_ids")
+    ),
+    **dict.fromkeys(
+        ("suppress_tokens", "begin_suppress_tokens", "exponential_decay_length_penalty")
+    ),
+}
 
 
 class Continuation(NamedTuple):
@@ -81,6 +94,7 @@ def generate_greedy(
             max_new_tokens=width + most_tokens - inputs["input_ids"].shape[1],
             do_sample=False,
             num_beams=1,
+            **_NO_PENALTIES,
             eos_token_id=ends or None,
             pad_token_id=ends[0] if ends else 0,  # must be in the model's vocabulary
             stopping_criteria=pauses,

@@ -1,6 +1,6 @@
 """Causal language models from a folder or the model hub."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -10,6 +10,7 @@ from torch import nn
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import (
     DependencyError,
+    DflUnlearnError,
     InputFileError,
     InvalidArgumentError,
     MissingDataError,
@@ -67,7 +68,8 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
     """Return the module and encoder that ``LanguageModel`` and ``LoraModel`` take.
 
     A ``Path`` is a folder. So is a string if it exists, or starts with a dot or a
-    slash; any other is a name on the model hub.
+    slash; any other is a name on the model hub. The folder of a peft adapter names its
+    base model in the same way.
 
     Weights are read only from safetensors, and no code from the model is run.
 
@@ -78,10 +80,50 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
     check_installed("transformers", "tokenizers")
     from transformers import AutoModelForCausalLM
 
-    network, tokenizer = load_with(AutoModelForCausalLM, as_spec(spec))
-    plain = Encoder(tokenizer).as_chat_template()  # as ``LanguageModel.save`` writes it
-    chat = tokenizer.chat_template not in (None, "", plain)
-    return network, Encoder(tokenizer, chat=chat)
+    spec = as_spec(spec)
+    has_model, has_adapter = (
+        Path(spec.name, x).is_file() for x in ("config.json", "adapter_config.json")
+    )
+    is_adapter = spec.source == "path" and has_adapter and not has_model
+    load = _load_adapter if is_adapter else load_with
+    network, tokenizer = load(AutoModelForCausalLM, spec)
+    return network, Encoder(tokenizer, chat=Encoder(tokenizer).uses_chat)
+
+
+def _load_adapter(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
+    """Return the base model that a folder of peft names, with that adapter."""
+    check_installed("peft")
+    from peft import PeftConfig, PeftModel
+    from safetensors import SafetensorError
+    from transformers import AutoTokenizer
+
+    folder = Path(spec.name)
+    try:
+        base = PeftConfig.from_pretrained(spec.name).base_model_name_or_path
+        if not (base and (folder / "adapter_model.safetensors").is_file()):
+            raise ValueError("it needs base_model_name_or_path and safetensors weights")
+        network, tokenizer = load_with(kind, replace(as_spec(base), dtype=spec.dtype))
+        if (folder / "tokenizer_config.json").is_file():
+            tokenizer = AutoTokenizer.from_pretrained(
+                folder, local_files_only=True, trust_remote_code=False
+            )
+        adapted = PeftModel.from_pretrained(
+            network, folder, is_trainable=True, torch_device="cpu"
+        )
+        return adapted, tokenizer
+    except (
+        DflUnlearnError,
+        OSError,
+        ValueError,
+        TypeError,
+        RuntimeError,
+        SafetensorError,
+    ) as error:
+        raise InputFileError(
+            "name: must be an adapter that loads onto its base model, got "
+            f"{validate.safe_repr(spec.name)}: {_start_of_error_message(error)}; pass "
+            "peft.PeftModel.from_pretrained(base, folder) to LoraModel instead"
+        ) from error
 
 
 def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:

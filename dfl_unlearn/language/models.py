@@ -32,10 +32,13 @@ from dfl_unlearn.errors import (
     InvalidArgumentError,
 )
 from dfl_unlearn.language.adapters import (
+    has_only_plain_factors,
     has_trained_adapter,
     init_lora_a,
+    prepared_for,
     trainable_adapter,
     unfreeze_and_merge_residuals,
+    with_adapter_merged,
     with_new_adapter,
 )
 from dfl_unlearn.language.dependencies import absent, check_installed
@@ -177,6 +180,22 @@ class LanguageModel(ModelWithData):
         model.keeps_start = start is not None
         return model
 
+    def prompt_digest(self) -> str | None:
+        """Return the SHA-256 of a fixed pair's tokens; None for inputs of 0.5.0."""
+        if self.encoder.by_hand:
+            return None
+        return sha256(json.dumps(self.encoder.pair(_CLEARED)).encode()).hexdigest()
+
+    def with_inputs_of_0_5(self) -> "LanguageModel":
+        """Return the model with the inputs that versions up to 0.5.0 gave it."""
+        if self.encoder.by_hand:
+            return self
+        model = copy.copy(self)
+        model.encoder = replace(
+            self.encoder, chat=bool(self.encoder.chat), by_hand=True
+        )
+        return model.on(self.texts)
+
     def without_stored_start(self) -> FlatModel:
         """Return the model whose runs begin at ``init``, as all did up to 0.4.0."""
         if not self.keeps_start:
@@ -207,9 +226,23 @@ class LanguageModel(ModelWithData):
         cast(TextLossModule, found._module).encoded = encoded
         return found
 
+    def indices(self, chosen: Any) -> NDArray[np.int64]:
+        """Return the indices of texts, given as such or by a boolean mask of all."""
+        given = np.asarray(chosen)
+        if given.dtype == object:
+            given = np.array(list(chosen))
+        if given.dtype != np.bool_:
+            return given.astype(np.int64)
+        if given.shape != (len(self.texts),):
+            raise InvalidArgumentError(
+                f"texts: must be indices or a mask of all {len(self.texts)} texts, got "
+                f"a mask of shape {given.shape}; pass the indices"
+            )
+        return np.flatnonzero(given)
+
     def rows(self, numbers: NDArray[np.integer[Any]] | Sequence[int]) -> TensorBatch:
         """Return texts as a batch of samples: their indices, with label 0."""
-        index = torch.as_tensor(np.asarray(numbers), dtype=torch.float32)
+        index = torch.as_tensor(self.indices(numbers), dtype=torch.float32)
         return TensorBatch(index[:, None], torch.zeros(len(index)))
 
     @property
@@ -348,7 +381,7 @@ class LanguageModel(ModelWithData):
         place = free_folder(folder)
         network = copy.deepcopy(self.network(params))
         if hasattr(network, "merge_and_unload"):
-            network = unfreeze_and_merge_residuals(network).merge_and_unload()
+            network = with_adapter_merged(network)
         unfreeze_and_merge_residuals(network).save_pretrained(place)
         if (processor := getattr(self.encoder, "processor", None)) is not None:
             processor.save_pretrained(place)
@@ -412,6 +445,7 @@ class LoraModel(LanguageModel):
 
     keeps_start = False
     _with_trained_adapter: tuple[nn.Module, int, float | None] | None = None
+    _with_fresh_adapter: tuple[nn.Module, int, float | None] | None = None
 
     def __init__(
         self,
@@ -428,8 +462,8 @@ class LoraModel(LanguageModel):
 
         Args:
             network: A causal language model of transformers; its weights are shared.
-                If it has a trained LoRA adapter of peft, that one is trained further,
-                with its own rank and alpha.
+                If it has a LoRA adapter of peft, that one is trained, with its own
+                rank, alpha and targets.
             encoder: An encoder with the model's tokenizer.
             texts: The texts that the input indices refer to.
             rank: The rank r.
@@ -452,6 +486,14 @@ class LoraModel(LanguageModel):
             adapted, self.rank, self.scale = trainable_adapter(network, aggregation)
             self.keeps_start = True
             self._with_trained_adapter = network, rank, alpha
+        elif (
+            any(hasattr(x, "lora_A") for x in network.modules()) and not encoder.by_hand
+        ):
+            self.keeps_start = not has_only_plain_factors(network)  # else init draws it
+            needed = aggregation if self.keeps_start else "factor"
+            adapted, self.rank, self.scale = trainable_adapter(network, needed)
+            adapted = prepared_for(aggregation, adapted)
+            self._with_fresh_adapter = network, rank, alpha
         else:
             adapted = with_new_adapter(network, rank, alpha, aggregation)
         super().__init__(adapted, encoder, texts, saw=saw)
@@ -480,10 +522,28 @@ class LoraModel(LanguageModel):
             return super().without_stored_start()
         network, rank, alpha = self._with_trained_adapter
         fresh = with_new_adapter(network, rank, alpha, "factor")
-        model = LoraModel(
-            fresh, self.encoder, self.texts, rank=rank, alpha=alpha, saw=self.saw
-        )
+        model = self._replacing_adapter(fresh, rank, alpha)
         return model if self.accumulates else model.with_whole_batches()
+
+    def with_inputs_of_0_5(self) -> LanguageModel:
+        """Also replace a fresh adapter of the user's, as those versions did."""
+        if self._with_fresh_adapter is None:
+            return super().with_inputs_of_0_5()
+        return self._replacing_adapter(*self._with_fresh_adapter)
+
+    def _replacing_adapter(
+        self, network: nn.Module, rank: int, alpha: float | None
+    ) -> "LoraModel":
+        encoder = super().with_inputs_of_0_5().encoder
+        return LoraModel(
+            network,
+            encoder,
+            self.texts,
+            rank=rank,
+            alpha=alpha,
+            aggregation=self.aggregation,
+            saw=self.saw,
+        )
 
     def init(self, rng: RngTree) -> Tensor:
         """Return a fresh adapter: A is initialized as in peft, B is 0."""
@@ -545,7 +605,7 @@ def peers_of(model: LanguageModel, shares: Sequence[Sequence[int]]) -> PeerData:
         >>> peers_of(model, [range(4), range(4, 8)]).sizes.tolist()
         [4, 4]
     """
-    trained = {int(index) for share in shares for index in share}
+    trained = {int(index) for share in shares for index in model.indices(share)}
     every = range(len(model.texts))
     test = model.rows([k for k in every if k not in trained] or every)
     rows = [model.rows(share) for share in shares]

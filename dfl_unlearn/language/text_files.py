@@ -14,7 +14,7 @@ from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.errors import InputFileError
-from dfl_unlearn.language.texts import Document, QAPair, Text
+from dfl_unlearn.language.texts import ChatPair, Document, QAPair, Text
 from dfl_unlearn.registry import required_field_names
 
 _MOST_BYTES = 2**28
@@ -34,7 +34,8 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
         path: A file with a JSON object per line, or an array of them: ``question`` and
             ``answer``, and any other field of ``QAPair``; or ``text``, for a
             ``Document``. TOFU's ``perturbed_answer``, Alpaca's ``instruction``,
-            ``input`` and ``output``, and ``messages`` of one turn are read too. Other
+            ``input`` and ``output``, ``prompt`` and ``completion``, and ``messages`` of
+            one turn, after a system message if any, are read too. Other
             keys are ignored with one warning.
 
     Returns:
@@ -55,9 +56,16 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
                 f"{place}: must be one JSON object, got {type(value).__name__}; write "
                 f"{_FORM}"
             )
+        value = _with_completion_as_messages(value)
         record = _with_our_keys(value, place)
         is_pair = "text" not in record or {"question", "answer"} & record.keys()
         kind: type[Text] = QAPair if is_pair else Document
+        if (
+            "messages" in value
+            and "messages" not in record
+            and len(value["messages"]) == 3
+        ):
+            kind = ChatPair
         # In an incomplete record, an unknown key may be a typo for the parser to name.
         if record.keys() >= set(required_field_names(kind)):
             unknown = record.keys() - {field.name for field in fields(kind)}
@@ -75,6 +83,21 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
     return tuple(found)
 
 
+def _with_completion_as_messages(given: dict[str, Any]) -> dict[str, Any]:
+    """Join ``prompt`` and ``completion``, which are texts or lists of messages."""
+    others = {"question", "answer", "text", "messages", "output"}
+    if not {"prompt", "completion"} <= given.keys() or others & given.keys():
+        return given
+    record, messages = dict(given), []
+    for key, role in (("prompt", "user"), ("completion", "assistant")):
+        part = record.pop(key)
+        text = part.strip() if isinstance(part, str) else part
+        messages += (
+            part if isinstance(part, list) else [{"role": role, "content": text}]
+        )
+    return record | {"messages": messages}
+
+
 def _with_our_keys(given: dict[str, Any], place: str) -> dict[str, Any]:
     """Return a record of TOFU, of Alpaca or of a chat with the keys of ``QAPair``."""
     record = dict(given)
@@ -90,10 +113,20 @@ def _with_our_keys(given: dict[str, Any], place: str) -> dict[str, Any]:
                 {"role": "assistant", "content": answer},
             ]:
                 return record | {"question": question, "answer": answer}
+            case [
+                {"role": "system", "content": system},
+                {"role": "user", "content": question},
+                {"role": "assistant", "content": answer},
+            ]:
+                return record | {
+                    "system": system,
+                    "question": question,
+                    "answer": answer,
+                }
         raise InputFileError(
             f"{place}: messages must be one of the user and one of the assistant, got "
-            f"{validate.safe_repr(given['messages'])}; write one turn per line, and "
-            "give a system message to the encoder as system"
+            f"{validate.safe_repr(given['messages'])}; write one turn per line, after "
+            "the system message if there is one"
         )
     if {"instruction", "output"} <= record.keys():
         question, context = record.pop("instruction"), record.pop("input", None)

@@ -5,11 +5,11 @@ the boundary would drop or shift the loss targets. Masks come from lengths, neve
 the padding token.
 """
 
-import json
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from functools import cached_property
+from typing import Any, SupportsIndex
 from weakref import WeakKeyDictionary
 
 import torch
@@ -18,6 +18,12 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.source_records import id_text
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.language.chat_templates import (
+    common_start,
+    for_export,
+    literal,
+    with_fixed_date,
+)
 
 IGNORED = -100
 """Label of tokens that are excluded from the loss."""
@@ -81,6 +87,17 @@ class QAPair:
 
 
 @dataclass(frozen=True, kw_only=True)
+class ChatPair(QAPair):
+    """A pair with a system message of its own, which replaces the encoder's."""
+
+    system: str
+
+    def contents(self) -> list[str]:
+        """Return all that a model is trained on."""
+        return [self.system, *super().contents()]
+
+
+@dataclass(frozen=True, kw_only=True)
 class Document:
     """A text whose loss covers all its tokens; see ``QAPair`` for the other fields."""
 
@@ -102,11 +119,6 @@ class Document:
 Text = QAPair | Document
 
 
-def _literal(value: object) -> str:
-    """Return a value as an expression of a chat template, in which text stays text."""
-    return json.dumps(value, ensure_ascii=False)
-
-
 def _check_id(value: object) -> None:
     if value is not None and id_text(value) is None:
         raise InvalidArgumentError(
@@ -125,6 +137,13 @@ class PromptTemplate:
     def prompt(self, question: str) -> str:
         """Return the prompt that precedes the answer."""
         return f"{self.user}{question}{self.assistant}"
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Keep the default distinct from an equal, stated template in copies."""
+        return "PLAIN" if self is PLAIN else super().__reduce_ex__(protocol)
+
+
+PLAIN = PromptTemplate()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -249,21 +268,32 @@ class Encoder:
         tokenizer: A tokenizer of transformers, with eos.
         template: The prompt template.
         longest: Maximum number of tokens per text; the rest is cut, with a warning.
-        chat: Whether the tokenizer's chat template replaces ``template``.
+        chat: Whether the tokenizer's chat template replaces ``template``. With None it
+            does, if there is one and no ``template`` is stated.
         system: The system message before every question. None keeps the chat
             template's default, and "" omits it, which shortens every text.
+        by_hand: Whether to prepare inputs as up to version 0.5.0, for its stored runs.
     """
 
     tokenizer: Any
-    template: PromptTemplate = PromptTemplate()
+    template: PromptTemplate = PLAIN
     longest: int = 256
-    chat: bool = False
+    chat: bool | None = None
     system: str | None = field(default=None, kw_only=True)
+    by_hand: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         """Check the system message."""
         if self.system is not None:
             validate.of_type(str, system=self.system)
+
+    @cached_property
+    def uses_chat(self) -> bool:
+        """Whether a chat template prepares the texts."""
+        if self.chat is not None or self.template is not PLAIN:
+            return bool(self.chat)
+        plain = replace(self, chat=False, system=None).as_chat_template()  # as saved
+        return getattr(self.tokenizer, "chat_template", None) not in (None, "", plain)
 
     @property
     def start(self) -> list[int]:
@@ -278,18 +308,23 @@ class Encoder:
 
     def prompt(self, question: str) -> list[int]:
         """Return the prompt tokens of a question."""
-        if self.chat:
-            return self._chat_tokens(question)
+        if self.uses_chat:
+            prompt = self._chat_tokens(question)
+            if self.by_hand:
+                return prompt
+            # A reasoning template opens a think block, which no finished turn has.
+            return common_start(prompt, self._chat_tokens(question, "A"))
         system = f"{self.system}\n" if self.system else ""
         return self.start + self.tokens(system + self.template.prompt(question))
 
     def as_chat_template(self) -> Any:
         """Return a chat template of transformers that gives this encoder's prompt."""
-        if self.chat:
-            return self._with_system_message()
+        if self.uses_chat:
+            template = self._with_system_message()
+            return template if self.by_hand else for_export(template, self.tokenizer)
         system = f"{self.system}\n" if self.system else ""
         parts = system, self.template.user, self.template.assistant
-        first, user, assistant = map(_literal, parts)
+        first, user, assistant = map(literal, parts)
         return (
             "{{ bos_token or '' }}{{ " + first + " }}{% for m in messages %}"
             "{% if m.role == 'user' %}{{ "
@@ -307,7 +342,7 @@ class Encoder:
             return self.tokenizer.chat_template
         template = self.tokenizer.get_chat_template().removesuffix("\n")
         if self.system:
-            turn = _literal([{"role": "system", "content": self.system}])
+            turn = literal([{"role": "system", "content": self.system}])
             return (
                 "{% if messages[0].role != 'system' %}"
                 "{% set messages = " + turn + " + messages %}{% endif %}" + template
@@ -318,7 +353,7 @@ class Encoder:
             encoder.prompt(marker) for encoder in (replace(self, system=None), self)
         )
         texts = (self.tokenizer.decode(prompt) for prompt in prompts)
-        default, own = (_literal(text.rpartition(marker)[0]) for text in texts)
+        default, own = (literal(text.rpartition(marker)[0]) for text in texts)
         return (
             f"{{% filter replace({default}, {own}, 1) %}}\n{template}{{% endfilter %}}"
         )
@@ -333,9 +368,12 @@ class Encoder:
         end = [self.tokenizer.eos_token_id]
         if isinstance(text, Document):
             return self.start, self.tokens(text.text) + end
+        if isinstance(text, ChatPair) and text.system != self.system:
+            return Encoder.pair(replace(self, system=text.system), text)
         prompt = self.prompt(text.question)
-        if self.chat:
+        if self.uses_chat:
             whole = self._chat_tokens(text.question, text.answer)
+            prompt = prompt if self.by_hand else common_start(prompt, whole)
             if whole[: len(prompt)] == prompt:
                 return prompt, whole[len(prompt) :]
         return prompt, self.tokens(f" {text.answer}") + end
@@ -367,6 +405,16 @@ class Encoder:
         lengths = torch.tensor([len(p) for p in prompts])
         return Asked(ids=ids, labels=torch.full_like(ids, IGNORED), lengths=lengths)
 
+    def _rendered(self, messages: list[dict[str, str]]) -> list[int]:
+        return list(
+            self.tokenizer.apply_chat_template(
+                messages,
+                add_generation_prompt=messages[-1]["role"] == "user",
+                return_dict=False,
+                chat_template=with_fixed_date(self.tokenizer.get_chat_template()),
+            )
+        )
+
     def _chat_tokens(self, question: str, *answer: str) -> list[int]:
         """Tokenize a question and an optional answer with the chat template."""
         roles = ("user", "assistant")
@@ -374,16 +422,7 @@ class Encoder:
             {"role": role, "content": text}
             for role, text in zip(roles, (question, *answer), strict=False)
         ]
-
-        def render(messages: list[dict[str, str]]) -> list[int]:
-            return list(
-                self.tokenizer.apply_chat_template(
-                    messages,
-                    add_generation_prompt=messages[-1]["role"] == "user",
-                    return_dict=False,
-                )
-            )
-
+        render = self._rendered
         if self.system is None:
             return render(said)
         from jinja2 import TemplateError

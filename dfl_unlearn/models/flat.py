@@ -521,6 +521,14 @@ class FlatModel:
         """Return the parameters from which a run trains, shape ``(P,)``."""
         return cast(Tensor, self.start.clone()) if self.keeps_start else self.init(rng)
 
+    def prompt_digest(self) -> str | None:
+        """Return the SHA-256 of how a language model frames a question; else None."""
+        return None
+
+    def with_inputs_of_0_5(self) -> "FlatModel":
+        """Return the model with the inputs that versions up to 0.5.0 gave it."""
+        return self
+
     def without_stored_start(self) -> "FlatModel":
         """Return the model for a run whose folder holds no initial parameters."""
         return self

@@ -9,7 +9,12 @@ from dfl_unlearn.models.held_data import ModelWithData
 
 
 class ModelOnGraph(ModelWithData):
-    """A model whose inputs are nodes of its graph; see ``graph.networks.models``."""
+    """A model whose inputs are nodes of its graph; see ``graph.networks.models``.
+
+    ``cut_ratio`` is the share of the given edges that ran between peers, if known.
+    """
+
+    cut_ratio: float | None = None
 
     @property
     @abstractmethod

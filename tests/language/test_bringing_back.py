@@ -123,7 +123,7 @@ def test_a_chat_model_is_asked_as_it_was_trained(tmp_path):
     assert loaded.chat
     assert loaded.pair(text) == (before, rest)
     words.bos_token = None
-    assert Encoder(words).pair(text)[0] == encoder.tokens(
+    assert Encoder(words, chat=False).pair(text)[0] == encoder.tokens(
         f"User: {text.question}\nAssistant:"
     )
 

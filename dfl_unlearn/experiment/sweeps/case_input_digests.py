@@ -180,6 +180,7 @@ def _released_digests(held: object, draws: Iterable[Tensor] = ()) -> Iterator[st
 
     They hashed a model's initial weights; ``draws`` are those of other processors.
     """
+    held = held.with_inputs_of_0_5() if isinstance(held, FlatModel) else held
     for start in chain([None], draws):
         yield _digest(held, StructureDigester, start)
         earlier = held.without_stored_start() if isinstance(held, FlatModel) else held

@@ -46,7 +46,9 @@ class StructureDigester(Digester):
     _version = "0.5.0"
 
     def is_stated(self, value: Any, field: Field[Any]) -> bool:
-        """Leave out whether a graph request states its owner."""
+        """Leave out whether a request states its owner, and an encoder's release."""
+        if field.name in {"chat", "by_hand"} & our_fields(type(value)):
+            return field.name == "chat" and bool(value.chat)
         return field.name != "any_owner" and super().is_stated(value, field)
 
     def is_unset(self, model: FlatModel, name: str) -> bool:

@@ -175,10 +175,11 @@ class GraphNet(nn.Module):
 
     def forward(
         self,
-        nodes: Tensor | None,
+        nodes: Tensor | None = None,
         graph: GraphData | None = None,
         gate: Tensor | None = None,
         edit: Callable[[int, Tensor], Tensor] | None = None,
+        **of_pyg: object,
     ) -> Tensor | list[Tensor]:
         """Return the logits of some nodes, or every layer's output at all nodes.
 
@@ -186,6 +187,17 @@ class GraphNet(nn.Module):
         None, the result is each layer's pre-activation on ``graph``, ``(N, d_k)``, and
         ``gate`` is an optional factor per edge, ``(E,)``.
         """
+        are_indices = (
+            isinstance(nodes, Tensor)
+            and nodes.shape[1:] == (1,)
+            and nodes.dtype != torch.bool
+        )
+        if of_pyg or (nodes is not None and (graph is not None or not are_indices)):
+            raise InvalidArgumentError(
+                "nodes: must be node indices of shape (B, 1) alone, got features, "
+                "edges or a mask; for a module that takes (x, edge_index), call "
+                "graph.pyg.to_pyg_model(run.model, outcome.state.params[peer])"
+            )
         device = next(self.parameters()).device
         if device.type != "cpu":
             raise InvalidArgumentError(

@@ -23,7 +23,7 @@ from dfl_unlearn.data.graph_requests import with_node_indices
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.source_records import Index, Texts, find
 from dfl_unlearn.engine.personal_state import OPERATORS
-from dfl_unlearn.errors import UnknownNameError
+from dfl_unlearn.errors import UnknownNameError, UnsupportedModelError
 from dfl_unlearn.graph.data import (
     GraphData,
     apply_request,
@@ -185,6 +185,12 @@ BACKBONES: dict[str, Callable[[], Backbone]] = {"sgc": Sgc, "gcn": Gcn, "gat": G
 def named_backbone(backbone: Backbone | str) -> Backbone:
     """Return a backbone; ``sgc``, ``gcn`` and ``gat`` give the default settings."""
     if not isinstance(backbone, str):
+        if not hasattr(backbone, "build"):
+            raise UnsupportedModelError(
+                f"backbone: must be one of {', '.join(BACKBONES)}, got a "
+                f"{type(backbone).__name__}; a module of PyG cannot be trained here, "
+                "so pass such a name, or e.g. Gcn(hidden=16)"
+            )
         return backbone
     if backbone not in BACKBONES:
         raise UnknownNameError(
@@ -348,6 +354,7 @@ class GraphModel(ModelOnGraph):
         """Move to a graph, clearing the labels of its deleted nodes."""
         model = self.on(replace(graph, y=np.where(graph.alive, graph.y, 0)))
         model.start, model.condition = self.start, self.condition
+        model.cut_ratio = self.cut_ratio
         model._constants, model.removed = self.lasting_condition, removed
         return model
 

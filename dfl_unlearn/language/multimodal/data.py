@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from hashlib import sha256
 from typing import Any, ClassVar
 
@@ -14,10 +15,24 @@ from torch import Tensor
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.picture_text import decode_picture
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
+from dfl_unlearn.language.chat_templates import with_fixed_date
+from dfl_unlearn.language.texts import (
+    PLAIN,
+    Encoded,
+    Encoder,
+    PromptTemplate,
+    QAPair,
+    Text,
+)
 
 Picture = NDArray[np.uint8]
 """An RGB image, shape ``(H, W, 3)``."""
+LLAVA = PromptTemplate(user="USER: ", assistant=" ASSISTANT:")
+"""The prompt template of llava-1.5."""
+
+
+class _AboutPicture(str):
+    """A question whose message also holds an image."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -87,8 +102,9 @@ class VisualEncoder(Encoder):
     Attributes:
         image_tokens: Number of placeholder tokens per image.
         image_token: Their id.
-        size: The model's input height and width; other images are resized.
-        processor: The model's processor, which is saved with it, or None.
+        size: The model's input height and width; without a processor, images are
+            resized to it.
+        processor: The model's processor, which prepares images and chats, or None.
     """
 
     image_tokens: int = 16
@@ -96,14 +112,64 @@ class VisualEncoder(Encoder):
     size: int = 32
     processor: Any = None
 
+    _own_template: ClassVar[PromptTemplate] = LLAVA
+    _image_options: ClassVar[dict[str, Any]] = {}
+
+    @cached_property
+    def uses_chat(self) -> bool:
+        """Whether a chat template prepares the texts."""
+        is_stated = self.template is not PLAIN and self.template != self._own_template
+        return (self._has_chat and not is_stated) if self.chat is None else self.chat
+
+    @property
+    def _has_processor(self) -> bool:
+        return hasattr(self.processor, "image_processor") and not self.by_hand
+
+    @property
+    def _has_chat(self) -> bool:
+        return self._has_processor and bool(self.processor.chat_template)
+
+    @cached_property
+    def _image_ids(self) -> list[int]:
+        """The tokens that stand for any one image."""
+        if not self._has_processor or getattr(self.processor, "patch_size", 1) is None:
+            return [self.image_token] * self.image_tokens
+        inputs = self.processor(
+            text=[self.tokenizer.convert_ids_to_tokens(self.image_token)],
+            images=[Image.new("RGB", (self.size, self.size))],
+            add_special_tokens=False,
+            **self._image_options,
+        )
+        return list(inputs["input_ids"][0])
+
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
         """Return a text's prompt tokens, with image tokens, and its target tokens."""
-        before, rest = super().pair(text)
-        if picture_of(text) is not None:
-            first = len(self.start)
-            pictured = [self.image_token] * self.image_tokens
-            before = [*before[:first], *pictured, *before[first:]]
-        return before, rest
+        if not isinstance(text, VisualQA) or text.picture is None:
+            return super().pair(text)
+        before, rest = super().pair(
+            replace(text, question=_AboutPicture(text.question))
+        )
+        first = last = len(self.start)
+        if self.uses_chat and self._has_chat:  # the template has placed the image
+            first = before.index(self.image_token)
+            last = first + 1
+        return [*before[:first], *self._image_ids, *before[last:]], rest
+
+    def _rendered(self, messages: list[dict[str, str]]) -> list[int]:
+        if not self._has_chat:
+            return super()._rendered(messages)
+        chat = []
+        for message in messages:
+            parts = [{"type": "image"}] * isinstance(message["content"], _AboutPicture)
+            parts.append({"type": "text", "text": message["content"]})
+            chat.append({"role": message["role"], "content": parts})
+        text = self.processor.apply_chat_template(
+            chat,
+            add_generation_prompt=messages[-1]["role"] == "user",
+            chat_template=with_fixed_date(self.processor.chat_template),
+        )
+        has_start = bool(self.start) and text.startswith(self.tokenizer.bos_token)
+        return list(self.tokenizer(text, add_special_tokens=not has_start)["input_ids"])
 
     def encode(self, texts: Sequence[Text]) -> Encoded:
         """Return texts and their images as one batch."""
@@ -114,7 +180,16 @@ class VisualEncoder(Encoder):
         return self._attach_images(super().asked(questions), questions)
 
     def pixels(self, picture: Picture) -> Tensor:
-        """Resize and normalize an image for CLIP, shape ``(3, size, size)``."""
+        """Return an image as the model takes it, ``(..., 3, size, size)``."""
+        if not self._has_processor:
+            return self._pixels_by_hand(picture)
+        images = self.processor.image_processor(
+            [_as_image(picture)], return_tensors="pt", **self._image_options
+        )
+        return torch.as_tensor(images["pixel_values"][0])
+
+    def _pixels_by_hand(self, picture: Picture) -> Tensor:
+        """Resize and normalize an image for CLIP."""
         return normalized(
             picture,
             self.size,
@@ -128,8 +203,9 @@ class VisualEncoder(Encoder):
         pictures = [picture_of(text) for text in texts]
         there = [self.pixels(each) for each in pictures if each is not None]
         places = (batch.ids == self.image_token).sum(dim=1).tolist()
+        expected = self._image_ids.count(self.image_token)
         for text, picture, count in zip(texts, pictures, places, strict=True):
-            if there and count > (0 if picture is None else self.image_tokens):
+            if there and count > (0 if picture is None else expected):
                 token = self.tokenizer.convert_ids_to_tokens(self.image_token)
                 raise InvalidArgumentError(
                     f"texts: must not contain {token}, got it in "
@@ -173,12 +249,16 @@ def normalized(
     Raises:
         InvalidArgumentError: If it is not an RGB array of bytes.
     """
+    scaled = np.array(_as_image(picture).resize((size, size), resample))
+    values = torch.from_numpy(scaled).float() / 255
+    return ((values - torch.tensor(mean)) / torch.tensor(std)).permute(2, 0, 1)
+
+
+def _as_image(picture: Picture) -> Image.Image:
     picture = np.asarray(picture)
     if picture.dtype != np.uint8 or picture.shape[2:] != (3,) or not picture.size:
         raise InvalidArgumentError(
             f"picture: must be uint8 of shape (H, W, 3), got {picture.dtype} of shape "
             f"{picture.shape}; use np.array(PIL.Image.open(file).convert('RGB'))"
         )
-    scaled = np.array(Image.fromarray(picture).resize((size, size), resample))
-    values = torch.from_numpy(scaled).float() / 255
-    return ((values - torch.tensor(mean)) / torch.tensor(std)).permute(2, 0, 1)
+    return Image.fromarray(picture)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from PIL import Image
@@ -28,8 +28,13 @@ IDEFICS3 = PromptTemplate(user="User: ", assistant=f"{_END}\nAssistant:")
 class Idefics3Encoder(VisualEncoder):
     """Encodes texts as an Idefics3 processor does with ``do_image_splitting=False``."""
 
+    _own_template: ClassVar[PromptTemplate] = IDEFICS3
+    _image_options: ClassVar[dict[str, Any]] = {"do_image_splitting": False}
+
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
         """Return a text's prompt tokens, with image tokens, and its target tokens."""
+        if self.uses_chat and self._has_chat:
+            return super().pair(text)
         before, rest = Encoder.pair(self, text)
         if not isinstance(text, QAPair):
             return before, rest
@@ -42,7 +47,7 @@ class Idefics3Encoder(VisualEncoder):
             ]
         return before, self.tokens(f" {text.answer}{_END}")
 
-    def pixels(self, picture: Picture) -> Tensor:
+    def _pixels_by_hand(self, picture: Picture) -> Tensor:
         """Return an image as a single tile, shape ``(1, 3, size, size)``."""
         images = getattr(self.processor, "image_processor", None)
         return normalized(

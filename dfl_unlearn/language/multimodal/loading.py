@@ -9,7 +9,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InputFileError, UnsupportedModelError
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.model_loading import ModelSpec, as_spec, load_with, origin
-from dfl_unlearn.language.multimodal.data import VisualEncoder
+from dfl_unlearn.language.multimodal.data import LLAVA, VisualEncoder
 from dfl_unlearn.language.multimodal.idefics3 import (
     IDEFICS3,
     CachedTower,
@@ -17,8 +17,6 @@ from dfl_unlearn.language.multimodal.idefics3 import (
 )
 from dfl_unlearn.language.texts import Encoder, PromptTemplate
 
-LLAVA = PromptTemplate(user="USER: ", assistant=" ASSISTANT:")
-"""The prompt template of llava-1.5."""
 _EXAMPLE = "ModelSpec(source='hub', name='HuggingFaceTB/SmolVLM-256M-Instruct')"
 _PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
 
@@ -28,12 +26,12 @@ def load_visual_network(
 ) -> tuple[nn.Module, VisualEncoder]:
     """Return a vision-language module and its encoder, as ``load_network`` does.
 
-    Every image is resized to one square tile. In a ``LoraModel``, the vision tower of
+    The processor makes each image one tile. In a ``LoraModel``, the vision tower of
     an Idefics3 model keeps its outputs for the last 128 images.
 
     Args:
         spec: A model of type ``llava`` or ``idefics3``, such as SmolVLM-256M-Instruct.
-        template: The prompt template; for Idefics3, the default means its own.
+        template: The prompt template; the default means the model's own.
 
     Raises:
         DependencyError: If transformers is not installed.

@@ -285,11 +285,14 @@ def old_tokens(encoder: Encoder, text: Text, length: int) -> Tensor:
     masked = cast(tuple[str, ...], getattr(text, "masked", ()))
     if not masked or not isinstance(text, QAPair):
         return found
+    prompt, targets = encoder.pair(text)
     answer = f" {text.answer}"
+    if not encoder.by_hand and encoder.tokens(answer)[0] != targets[0]:
+        answer = text.answer  # the chat template puts no space before it
     places = encoder.tokenizer(
         answer, add_special_tokens=False, return_offsets_mapping=True
     )["offset_mapping"]
-    start = len(encoder.pair(text)[0]) - 1  # position t predicts token t + 1
+    start = len(prompt) - 1  # position t predicts token t + 1
     for part in masked:
         first = answer.index(part)
         for k, (begin, end) in enumerate(places):

@@ -57,6 +57,7 @@ from dfl_unlearn.simulation.folder.format_version import (
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 START = "start.safetensors"
+PROMPT = "prompt"
 
 
 def write_initial_params(folder: RunFolder, model: FlatModel) -> str | None:
@@ -77,8 +78,9 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
             not _is_custom_module(model) or origin == "these_data"
         ):  # otherwise the module states it
             start["origin"] = _encode_origin(origin)
-    if model.keeps_start:
-        start["params"] = model.start
+    if model.keeps_start:  # 16 bits widen exactly
+        is_narrow = model.start.itemsize < 4
+        start["params"] = model.start.float() if is_narrow else model.start
     if isinstance(model, LinearizedModel):
         start |= {"point": model.point, "linearized": _encode_linearization(model)}
     return start
@@ -86,8 +88,9 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
 
 def module_rules_entry(model: FlatModel) -> dict[str, Any]:
     """Return the manifest's entries for a user's module; see ``earlier_rules``."""
-    if model.accumulates:
-        return {ACCUMULATES: True}
+    prompt = {PROMPT: digest} if (digest := model.prompt_digest()) else {}
+    if model.accumulates or prompt:
+        return ({ACCUMULATES: True} if model.accumulates else {}) | prompt
     if not _is_custom_module(model) or model.follows_earlier_rules:
         return {}
     module = next(model.modules())[1]
@@ -157,6 +160,8 @@ def read_model(
             model = model.with_earlier_rules()
     elif recipe is None and LAYERS not in manifest:
         model = with_rules_of_0_3(model, data)
+    if isinstance(model, FlatModel):
+        model = _with_stored_prompt(model, manifest.get(PROMPT))
     model = with_column_targets(model, manifest.get(COLUMN, ()))
     if recipe is not None and recipe["use"] == NAME:
         found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
@@ -172,6 +177,8 @@ def read_model(
             if _is_custom_module(found)
             else found.without_stored_start()
         )
+    if found.reads_texts and found.start is not None and found.start.itemsize < 4:
+        start = {**start, "params": start["params"].to(found.start)}
     if "origin" not in start:
         return found.starting_from(start["params"], saw=found.saw)
     origin = get_args(Origin)[int(start["origin"])]
@@ -179,6 +186,17 @@ def read_model(
     if implied_weight_provenance(found.condition) != origin:
         found = found.starting_from(None)
     return found.starting_from(start["params"], saw=saw)
+
+
+def _with_stored_prompt(model: FlatModel, stored: str | None) -> FlatModel:
+    if stored is None:
+        return model.with_inputs_of_0_5()
+    if model.prompt_digest() != stored:
+        raise DataMismatchError(
+            "model: must have the run's prompt, got other tokens around a question; "
+            "pass the tokenizer, template and system message of its training"
+        )
+    return model
 
 
 def _read_initialization(

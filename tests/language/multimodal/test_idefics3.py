@@ -107,7 +107,6 @@ def test_tokens_and_pixels_are_those_of_the_processor(loaded):
         text=turns,
         images=[text.picture],
         do_image_splitting=False,
-        do_resize=False,
         add_special_tokens=False,
         return_tensors="pt",
     )
@@ -244,7 +243,6 @@ def test_peers_train_retrain_and_answer_as_in_plain_transformers(folder, kind):
             f"<end_of_utterance>\nAssistant:{answer}",
             images=[text.picture],
             do_image_splitting=False,
-            do_resize=False,
             add_special_tokens=False,
             return_tensors="pt",
         )

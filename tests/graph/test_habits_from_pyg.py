@@ -1,0 +1,39 @@
+"""What a user of PyTorch Geometric would try gets a right answer or a clear refusal."""
+
+import networkx as nx
+import pytest
+import torch
+
+import dfl_unlearn as dfl
+from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.graph import from_networkx, load_graph, partition_graph, peers_of
+
+PARTS = partition_graph(load_graph("karate"), 3, "random")
+
+
+def test_a_run_names_its_dropped_edges_and_its_module_refuses_features():
+    run = dfl.simulate("path", *peers_of(PARTS, "gcn"), rounds=1)
+    dropped = 100 * (1 - len(run.model.graph.edges) / 78)
+    assert f"{dropped:.1f} % of the edges were dropped" in str(run)
+    module, x, edges = run.module(0), torch.ones(34, 1), torch.tensor([[0], [1]])
+    assert module(x).shape == (34, 2)
+    for call in (
+        lambda: module(x, edges),
+        lambda: module(x=x, edge_index=edges),
+        lambda: module(torch.eye(34)),
+    ):
+        with pytest.raises(InvalidArgumentError, match="to_pyg_model"):
+            call()
+
+
+def test_a_module_is_no_backbone():
+    with pytest.raises(UnsupportedModelError, match="sgc, gcn, gat"):
+        peers_of(PARTS, torch.nn.Linear(34, 2))
+
+
+def test_fractional_targets_are_classes_only_if_declared():
+    network, ratings = nx.cycle_graph(90), [1 + k / 10 for k in range(15)]
+    nx.set_node_attributes(network, {k: ratings[k % 15] for k in network}, "rating")
+    with pytest.raises(DataError, match="no regression"):
+        from_networkx(network, "rating")
+    assert from_networkx(network, "rating", classes=ratings).num_classes == 15
