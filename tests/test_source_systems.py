@@ -73,7 +73,7 @@ def test_a_system_is_compared_committed_reloaded_erased_and_reported(name, tmp_p
     assert (outcome.state.params != run.state.params).any(dim=1).all()
     assert outcome.state.params.equal(comparison[name].state.params)
     assert name in outcome.label
-    assert outcome.label in str(comparison)
+    assert f"\n  {name} " in str(comparison)
     assert (
         outcome.label in write_report(comparison, tmp_path / "report.html").read_text()
     )

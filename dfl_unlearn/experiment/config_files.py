@@ -53,7 +53,6 @@ from dfl_unlearn.experiment.schema import (
     Section,
     TopologySection,
 )
-from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.ridge import extractor_defaults
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.registry import Registry
@@ -61,7 +60,6 @@ from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.topology.load_and_save import graph_names
 from dfl_unlearn.topology.schedules import schedules
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5, active_release
 from dfl_unlearn.unlearning.contracts import unlearners
 from dfl_unlearn.unlearning.protocol_json import REGISTRIES, fill_omitted_fields
 
@@ -278,9 +276,6 @@ def _expand_converge_setting(table: Mapping[str, Any], where: str) -> dict[str, 
     chosen = settings_to_dicts(config, _REGISTRIES.values())
     own = given.get("local", {})
     local = chosen["local"]
-    is_gnn = isinstance(model, ModelOnGraph) and not model.convex
-    if is_gnn and active_release() <= VERSION_0_5:  # a sweep keeps its cases
-        local["learning_rate"] = 0.05
     # Defaults chosen for one optimizer or schedule do not apply to another.
     for key, replaced in (
         ("epochs", "steps"),

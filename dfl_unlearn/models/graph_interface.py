@@ -21,6 +21,9 @@ class ModelOnGraph(ModelWithData):
     def graph_conditions(self) -> tuple[Assumption, ...]:
         """What a guarantee for a graph request assumes, instead of ``condition``."""
 
+    def warn_of_small_features(self) -> None:
+        """Warn if the default learning rate is too low for the nodes' features."""
+
     @abstractmethod
     def graph_fingerprint(self) -> str:
         """Return the SHA-256 of the graph."""

@@ -61,6 +61,7 @@ from dfl_unlearn.engine.training.memory_estimate import retraining_memory
 from dfl_unlearn.errors import InvalidArgumentError, TopologyError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.input_conversion import as_topology
@@ -328,6 +329,8 @@ def plan_training(
     if config is None:
         seed = 0 if seed is None else seed
         config = converging(data, model, rounds=rounds, seed=seed)
+        if isinstance(model, ModelOnGraph):  # no setting may depend on the features
+            model.warn_of_small_features()
         if topology.stochastic == "column" and config.trainer == DSgd():
             config = replace(config, trainer=PushSum())
     topology = with_equal_rows(topology, config.dtype)

@@ -85,6 +85,7 @@ def outcome_of(data, model, before, after, reference, request, **changes):
     fields = {
         "run": run,
         "topology": run.topology,
+        "departed": (),
         "request": request.resolve(data),
         "protocol": AtPeer(),
         "protocol_name": "newton-fisher",

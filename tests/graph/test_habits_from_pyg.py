@@ -1,5 +1,7 @@
 """What a user of PyTorch Geometric would try gets a right answer or a clear refusal."""
 
+from dataclasses import replace
+
 import networkx as nx
 import pytest
 import torch
@@ -37,3 +39,11 @@ def test_fractional_targets_are_classes_only_if_declared():
     with pytest.raises(DataError, match="no regression"):
         from_networkx(network, "rating")
     assert from_networkx(network, "rating", classes=ratings).num_classes == 15
+
+
+@pytest.mark.parametrize("scale", [1.0, 0.2])
+def test_small_features_get_a_warning_and_the_same_settings(scale, caplog):
+    parts = replace(PARTS, graph=replace(PARTS.graph, x=PARTS.graph.x * scale))
+    run = dfl.simulate("path", *peers_of(parts, "gcn"), rounds=1)
+    assert run.config.local.learning_rate == 0.05
+    assert ("learning_rate=0.5" in caplog.text) == (scale < 1)

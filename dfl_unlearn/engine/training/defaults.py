@@ -24,7 +24,6 @@ from dfl_unlearn.engine.trainers.interface import Trainer
 from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.ridge import RidgeHead
 
 FALL = ((0.4, 0.5), (0.55, 0.25), (0.7, 0.1), (0.85, 0.03))
@@ -147,8 +146,6 @@ def _default_optimizer(
     width = math.prod(data.store.inputs.shape[1:])
     square = squared_norm_bound(data.store.inputs, data.feature_bound, data.norm_bound)
     square = width if square is None else square
-    if isinstance(model, ModelOnGraph) and not model.convex:
-        return "sgd", 0.5, 0.9  # features that sum to 1 give tiny gradients
     if not model.convex:
         tokens = data.store.inputs.dtype == torch.int64
         small = square <= 2 * width and not tokens

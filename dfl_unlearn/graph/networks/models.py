@@ -4,6 +4,7 @@ The inputs of a GNN are node indices, so everything that works on a ``FlatModel`
 curvature to the single-model methods, works on it.
 """
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, cast
@@ -50,6 +51,7 @@ from dfl_unlearn.models.modules.pretraining_assumptions import (
 )
 
 _LARGEST = 2**24  # inputs are node indices, which float32 holds exactly up to here
+_SMALL_NORM = 0.5  # k equal features that sum to 1 have the norm 1 / sqrt(k)
 OPERATED = Assumption(
     name="network without operators",
     value="has those of gnn-delete",
@@ -267,6 +269,17 @@ class GraphModel(ModelOnGraph):
     def convex(self) -> bool:
         """Whether the data term is convex."""
         return isinstance(self.backbone, Sgc) and not self.operators
+
+    def warn_of_small_features(self) -> None:
+        """Warn if the default learning rate is too low for the nodes' features."""
+        norm = float(np.sqrt(np.median(self.graph.x.power(2).sum(axis=1))))
+        if norm < _SMALL_NORM and not self.convex:
+            logging.getLogger(__name__).warning(
+                "node features have a median norm of only %.2f, so default training "
+                "learns little; pass converging(data, model) as config, with "
+                "learning_rate=0.5 in its local steps",
+                norm,
+            )
 
     def _architecture(self) -> dict[str, object]:
         return {

@@ -16,6 +16,7 @@ from dfl_unlearn.accounting.ledger.composition import (
 from dfl_unlearn.accounting.ledger.entries import EVERYONE, LedgerEntry
 from dfl_unlearn.errors import SensitivityUnprovenError
 
+INDEPENDENT_RELEASES = "independent releases"
 _ROUNDING = 1e-6  # calibration and composition both round upwards
 
 
@@ -63,6 +64,11 @@ def _views(
         tuple((entry.mechanism, entry.release_id) for entry in own): own
         for own in by_owner.values()
     }
+    assumed = {each.name for each in certificate.assumptions}
+    if certificate.scope == "release" and INDEPENDENT_RELEASES in assumed:
+        # It covers one final model, and each has a release of its own.
+        yield from ([entry] for own in accounts.values() for entry in own)
+        return
     for own in accounts.values():
         views = entries_by_observer(own, certificate.observers).values()
         yield from {id(seen): seen for seen in views if seen}.values()

@@ -22,6 +22,7 @@ from dfl_unlearn.unlearning.certificates.correction_weights import (
     check_influence_weights,
     correction_weights,
 )
+from dfl_unlearn.unlearning.certificates.ledger_bound import INDEPENDENT_RELEASES
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import (
     GRADIENT_BOUND,
@@ -222,7 +223,7 @@ class IndependentNoiseVariant(_LocalModelsVariant):
         joint = self.protocol.scope == "joint"
         return [
             Assumption(
-                name="independent releases",
+                name=INDEPENDENT_RELEASES,
                 value=run.topology.n,
                 source="proven",
                 note="one per peer, with independent noise; "
