@@ -24,6 +24,7 @@ from users_models import TASKS
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import NumericalError
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
 TUNING_SEED, SEEDS = 70, (81, 82, 83)
 COSTS = {
@@ -54,8 +55,8 @@ def planned(task, rate, seed):
 
     Neither kind of retraining reads the trained models.
     """
-    torch.manual_seed(seed)
-    model = task.module()
+    with use_as_global_rng(torch.Generator().manual_seed(seed)):
+        model = task.module()
     if task.loss is not None:
         model = dfl.FlatModel.from_module(model, task.loss)
     topology, work = dfl.load_topology("server", n=10), {"epochs": 1}

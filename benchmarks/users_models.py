@@ -141,7 +141,7 @@ class Transformer(nn.Module):
     def __init__(self):
         super().__init__()
         self.patches, self.head = nn.Conv2d(1, 32, 5, stride=5), nn.Linear(32, 10)
-        self.positions = nn.Parameter(0.02 * torch.randn(9, 32))
+        self.positions = nn.Parameter(0.02 * nn.init.normal_(torch.empty(9, 32)))
         layers = (
             nn.TransformerEncoderLayer(32, 2, 64, 0.0, batch_first=True)
             for _ in range(2)

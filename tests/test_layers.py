@@ -74,6 +74,8 @@ BACK_REFERENCES = {
     ("engine.trained_run", "simulation.join_or_train_further"),  # .train and .join
     ("data.peer_data", "data.extractors.with_features"),  # PeerData.with_features
     ("reporting.results.sweep_view", "reporting.results.sweep_overview"),  # str(view)
+    ("engine.trained_run", "engine.training.convergence_warnings"),  # str(run)
+    ("unlearning.contracts", "unlearning.printed_names"),  # str(outcome)
     # For graph methods and graph requests only:
     ("unlearning.protocols.at_peer.protocol", "graph.at_peer"),
     ("reporting.results.run_view", "graph.verify"),
@@ -84,6 +86,7 @@ BACK_REFERENCES = {
     ("evaluation.metrics", "evaluation.evaluate_outcome"),
     ("models.modules.dry_run", "models.flat"),
     ("unlearning.forgetting_scores", "unlearning.contracts"),
+    ("unlearning.summary_scores", "unlearning.contracts"),
 }
 
 # Libraries that a plain simulation has no use for.

@@ -177,15 +177,17 @@ def published(outcome, seen):
     """All that a claim lets others see, but for the noised numbers.
 
     Under a claim about final models the messages before the release are no part of it:
-    they carry no noise themselves.
+    they carry no noise themselves. Under faults their times count, but not their sizes:
+    the times decide which faults the later rounds meet.
     """
     certificate = outcome.certificate
     views = certificate.scope in ("view", "view_joint", "transcript")
     whole = views or outcome.progress is not None
-    messages = [
-        (m.source, m.target, m.nbytes, m.round, m.arrived) for m in outcome.messages
-    ]
     before = seen.sent.get(id(outcome.messages), 0)
+    messages = [
+        (m.source, m.target, m.nbytes * (views or k >= before), m.round, m.arrived)
+        for k, m in enumerate(outcome.messages)
+    ]
     return {
         "text": str(certificate),
         "json": certificate.to_json(),

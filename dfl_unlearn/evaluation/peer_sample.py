@@ -46,7 +46,7 @@ def peers_to_display(run: TrainedRun, outcomes: Sequence[Outcome]) -> tuple[int,
         return ()
     # Peers differ after a request much as they did in training. The middle peer of each
     # quantile of that score therefore gives a far better mean than random peers would.
-    scores = np.random.default_rng(0).random(data.n)
+    scores = run.rng.child("displayed-peers").numpy("method").random(data.n)
     if run.history is not None and run.history_is_current:
         scores = run.history.final.accuracy[-1]
     ranked = remaining[np.argsort(scores[remaining], kind="stable")]

@@ -88,7 +88,8 @@ def _with_completion_as_messages(given: dict[str, Any]) -> dict[str, Any]:
     others = {"question", "answer", "text", "messages", "output"}
     if not {"prompt", "completion"} <= given.keys() or others & given.keys():
         return given
-    record, messages = dict(given), []
+    record = dict(given)
+    messages: list[Any] = []
     for key, role in (("prompt", "user"), ("completion", "assistant")):
         part = record.pop(key)
         text = part.strip() if isinstance(part, str) else part

@@ -163,7 +163,8 @@ class BatchGradients:
         batch, ones = Batch(index, is_sample / len(rows)), np.ones(count)
         thetas, gradients = self._parts[:, :count]
         self._in_c.steps(thetas.copy_(params), [batch], ones, ones, gradients.zero_())
-        return reduce(Tensor.add_, gradients.unbind()).to(params, copy=True)
+        total: Tensor = reduce(Tensor.add_, gradients.unbind())
+        return total.to(params, copy=True)
 
     def adam_step_(
         self, slots: Sequence[Tensor], rows: Rows, *, rate: float, weight: float

@@ -29,6 +29,7 @@ from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
+from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 
 pytestmark = pytest.mark.usefixtures("few_shadows", "short_answers")
 
@@ -73,6 +74,8 @@ def views(name):
     )
     if name in ("pairwise-epsilon", "farthest-epsilon"):  # infinite without noise
         kinds = (private_outcome,)
+    if name in INFLUENCE_METRICS:  # they replay a real training
+        kinds = (trained_outcome,)
     if "contains" in name or metric.__module__.endswith("graded_answers"):
         kinds = (language_outcome,)
     for kind in kinds:

@@ -419,7 +419,12 @@ def test_a_name_that_is_no_network_gets_a_hint(tmp_path):
 @pytest.mark.parametrize(
     ("forget", "protocol", "faults", "message"),
     [
-        ({"kind": "samples", "indices": [0]}, "fine-tune", True, "got fine-tune"),
+        (
+            {"kind": "samples", "indices": [0]},
+            "noisy-fine-tune",
+            True,
+            "got noisy-fine-tune",
+        ),
         ({"kind": "peer"}, "dp-gossip", False, "dp-gossip supports"),
     ],
 )

@@ -178,7 +178,18 @@ def momentum_kept():
             run, data, replace(state, slots=run.state.slots), rounds
         )
 
-    return mock.patch.object(adoption_and_recovery, "continue_training", broken)
+    return as_recovery(broken)
+
+
+def as_recovery(train):
+    """Replace the recovery rounds of a reliable network."""
+
+    def without_faults(run, data, state, rounds, draws):
+        return train(run, data, state, rounds)
+
+    return mock.patch.object(
+        adoption_and_recovery, "continue_under_faults", without_faults
+    )
 
 
 def record_kept():
@@ -223,7 +234,7 @@ def straggler(honest):
     @contextmanager
     def planted():
         with (
-            mock.patch.object(adoption_and_recovery, "continue_training", old_model),
+            as_recovery(old_model),
             mock.patch.object(Transport, "exchange", old_stamp),
         ):
             yield
@@ -249,7 +260,7 @@ def rejoined(honest):
     @contextmanager
     def planted():
         with (
-            mock.patch.object(adoption_and_recovery, "continue_training", averaged),
+            as_recovery(averaged),
             mock.patch.object(Transport, "correct", away),
         ):
             yield

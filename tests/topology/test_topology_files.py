@@ -64,7 +64,8 @@ def write(tmp_path):
 
 def test_every_family_but_the_single_peer_and_the_server_has_a_preset():
     shipped = {n for n in topologies if topologies.get(n).__module__.startswith("dfl")}
-    assert set(preset_names()) == shipped - {"single", "server"}
+    aliases = {"small-world", "scale-free"}
+    assert set(preset_names()) == shipped - {"single", "server"} - aliases
 
 
 @pytest.mark.parametrize("name", preset_names())

@@ -185,7 +185,7 @@ def test_two_hundred_thousand_large_models_are_refused_at_once(monkeypatch):
 
 
 def test_a_reference_that_does_not_fit_is_refused_before_the_protocol(run, monkeypatch):
-    room(monkeypatch, 1000)
+    room(monkeypatch, 1300)
     unlearn(run, REQUEST, "fine-tune")
     with pytest.raises(ResourceError, match="4 peers x 21 parameters"):
         unlearn(run, REQUEST, "fine-tune", reference=True)

@@ -233,7 +233,9 @@ def test_wrong_names_say_what_there_is(privacy, tmp_path):
         drawn(axis_lines, privacy, "lira", EPSILON)
     with pytest.raises(InvalidArgumentError, match=r"it has 0\.5, 1, 2"):
         drawn(axis_lines, privacy, "test-accuracy", EPSILON, where={EPSILON: 7})
-    with pytest.raises(InvalidArgumentError, match="where: must name axes, got 'n'"):
+    with pytest.raises(InvalidArgumentError, match="where: must name axes, got 'm'"):
+        drawn(axis_lines, privacy, "test-accuracy", EPSILON, where={"m": 7})
+    with pytest.raises(InvalidArgumentError, match="value of peers, got 7"):
         drawn(axis_lines, privacy, "test-accuracy", EPSILON, where={"n": 7})
     with pytest.raises(InvalidArgumentError, match="format: must be one of"):
         save_sweep_figures(privacy, tmp_path, ("gif",))

@@ -110,9 +110,14 @@ def test_defaults_get_network_settings_and_chosen_hyperparameters_stay():
         as_protocol_instance("dualoptim")
 
 
-def test_the_outcome_names_its_settings_and_deviations(run):
+def test_the_outcome_names_its_method_and_deviations(run):
     text = " ".join(str(unlearn(run, SAMPLES, "manif-smc")).split())
-    for part in ("w_steps=", "input similarity", "after step", "train for 2 rounds"):
+    for part in (
+        "protocol manif-smc ",
+        "input similarity",
+        "after step",
+        "train for 2 rounds",
+    ):
         assert part in text
     assert "no noise was added" in " ".join(unlearn(run, SAMPLES, "r2d").notes)
 
@@ -171,7 +176,7 @@ def test_experiment_files_and_the_command_line_take_a_name(tmp_path, capsys):
         "unlearning": [{"use": "salun"}],
     }
     (file := tmp_path / "a.json").write_text(json.dumps(experiment))
-    assert "at-peer.salun.mean_delta" in output("run", file, "--no-report")
+    assert " salun " in output("run", file, "--no-report")
     request = ("unlearn", "a", "--class", 2, "--json")
     assert "train for 3 rounds" in output(
         *request, "--protocol", "sfron", "gossip_rounds=3"

@@ -84,7 +84,8 @@ def test_one_peer_alone_is_served_where_no_token_is_needed():
     request = ForgetRequest.samples(peer=0, indices=[3])
     assert unlearn(convex, request, "fast-retrain").cost.messages == 0
     with pytest.raises(UnsupportedRequestError, match="got one peer; use retrain"):
-        unlearn(network, request, "fast-retrain")
+        unlearn(network, request, FastRetrain(solver="token"))
+    assert unlearn(network, request, "fast-retrain").chosen["solver"] == "summed"
 
 
 def test_a_privately_trained_model_is_not_replaced_by_one_without_noise():

@@ -87,6 +87,6 @@ def _meant_values(axis: str, value: Any, texts: Sequence[str]) -> list[str]:
     if not found:
         raise InvalidArgumentError(
             f"where: must be a value of {axis}, got {validate.safe_repr(value)}; it "
-            f"has {', '.join(map(validate.strip_control_chars, known[:8]))}"
+            f"has {', '.join(map(validate.strip_control_chars, known[:8])) or 'none'}"
         )
     return found
