@@ -51,6 +51,13 @@ def outcome_with_a_metric():
 
 
 @cache
+def well_mixed_outcome():
+    data = PeerData.load("gaussian-classes", peers=4)
+    run = simulate("ring", data, "logistic", SimulationConfig(rounds=10))
+    return unlearn(run, ForgetRequest.whole_peer(1), "fine-tune", reference=True)
+
+
+@cache
 def language_outcome():
     sys.path.append(str(Path(__file__).parents[1] / "language"))
     from small_language import text_peers
@@ -75,7 +82,7 @@ def views(name):
     if name in ("pairwise-epsilon", "farthest-epsilon"):  # infinite without noise
         kinds = (private_outcome,)
     if name in INFLUENCE_METRICS:  # they replay a real training
-        kinds = (trained_outcome,)
+        kinds = (well_mixed_outcome,)
     if "contains" in name or metric.__module__.endswith("graded_answers"):
         kinds = (language_outcome,)
     for kind in kinds:
