@@ -1,5 +1,6 @@
 """Work, memory and displayed scores of requests in a network of many peers."""
 
+import shutil
 from dataclasses import replace
 
 import networkx as nx
@@ -103,14 +104,14 @@ def test_the_mean_in_parts_has_the_bits_of_the_whole(run):
     assert mean.equal(state.params.mean(0))
 
 
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
 def test_summed_gradients_do_not_depend_on_the_threads():
-    run, rows = trained(6, "mlp"), np.arange(5, 1_200, 2)
+    run, rows = trained(6, "mlp", kernel="compiled"), np.arange(5, 1_200, 2)
     model, gradients = run.state.params[2], []
     for threads in (1, 2, 3):
         threaded = replace(run, config=replace(run.config, threads=threads))
         local = BatchGradients(threaded, exact=False)
-        if not local.compiled:
-            pytest.skip("this machine does not select the compiled kernel")
+        assert local.compiled
         gradients.append(local.mean_in_parts(model, rows))
     assert all(map(gradients[0].equal, gradients))
     torch.testing.assert_close(gradients[0], local.mean(model, rows))
