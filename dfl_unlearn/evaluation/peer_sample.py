@@ -6,6 +6,9 @@ import numpy as np
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.subsampled_test_set import num_test_samples_used
+from dfl_unlearn.engine.blas_threads import limited_threads
+from dfl_unlearn.engine.rounds.evaluation_and_run_digest import peer_scores
+from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.contracts import Outcome
 
@@ -26,12 +29,13 @@ SAMPLED_METRICS = frozenset(
 _MOST_WORK = 2_000_000_000  # peers * samples * parameters
 _OVERHEAD = 2_000  # scoring a prediction costs as much as this many parameters
 _LEAST_PEERS = 32
+_RANKING_ROWS = 256  # test samples that rank the peers of a run without current scores
 
 
 def peers_to_display(run: TrainedRun, outcomes: Sequence[Outcome]) -> tuple[int, ...]:
     """Return a stratified sample of the remaining peers; () if all are affordable."""
     data = run.data
-    if data.n <= MOST_UNSAMPLED or not outcomes or run.personal:
+    if data.n <= MOST_UNSAMPLED or not outcomes or run.personal or not len(data.test):
         return ()
     remaining = np.arange(data.n)
     for outcome in outcomes:
@@ -46,9 +50,11 @@ def peers_to_display(run: TrainedRun, outcomes: Sequence[Outcome]) -> tuple[int,
         return ()
     # Peers differ after a request much as they did in training. The middle peer of each
     # quantile of that score therefore gives a far better mean than random peers would.
-    scores = run.rng.child("displayed-peers").numpy("method").random(data.n)
     if run.history is not None and run.history_is_current:
         scores = run.history.final.accuracy[-1]
+    else:
+        with limited_threads(run.config.threads), on_run_device(run.config):
+            scores = peer_scores(run.model, run.state.params, data, rows=_RANKING_ROWS)
     ranked = remaining[np.argsort(scores[remaining], kind="stable")]
     middles = (2 * np.arange(count) + 1) * len(ranked) // (2 * count)
     return tuple(sorted(ranked[middles].tolist()))
