@@ -233,6 +233,7 @@ class Outcome:
             reference=self.reference,
             personal=self.personal,
             data=self.data,
+            departed=self.departed,
         )
 
     @cached_property

@@ -49,12 +49,14 @@ def format_test_scores(
     reference: TrainedRun | None,
     personal: Personal | None = None,
     data: PeerData | None = None,
+    departed: tuple[int, ...] = (),
 ) -> str:
     """Return the mean test score after, before and retrained; "" without a test set.
 
     ``data`` are those that the unlearned models take, if not the run's.
     """
-    members, total = torch.tensor(topology.members), len(held_out_samples(run))
+    members = torch.tensor(np.setdiff1d(topology.members, departed))
+    total = len(held_out_samples(run))
     if not total:
         return ""
     predictions = _MOST_WORK // run.model.size

@@ -196,3 +196,12 @@ def test_a_table_reports_its_problems_together_and_counts_its_peers(tmp_path):
     data = {"use": "table", "file": str(file), "label": "ill", "peer": "site"}
     data |= {"one_hot": True, "missing": "impute"}
     assert read_experiment({"data": data}).topology.fields["n"] == 3
+
+
+def test_the_retrained_score_leaves_out_a_departed_owner(run):
+    faults = dfl.FaultPlan(models=(dfl.ScheduledChurn(events=((5, 2, "leave"),)),))
+    run = dfl.simulate("ring", run.data, "logistic", replace(run.config, faults=faults))
+    outcome = dfl.unlearn(run, dfl.ForgetRequest.whole_peer(2), "retrain")
+    score = dfl.evaluate(outcome, "test-accuracy", "after").rows[0]["value"]
+    assert f"test accuracy {score:.4f}," in words(outcome)
+    assert f"retrained {score:.4f} cost" in words(outcome)

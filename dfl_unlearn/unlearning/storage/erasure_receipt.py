@@ -175,7 +175,7 @@ def _request_lines(run: TrainedRun) -> Iterator[str]:
 
 
 def _later_retraining(later: Sequence[Certificate | None]) -> str:
-    """Name the first request that trained anew, without all earlier forget sets."""
+    """Name the first request that retrained, without all earlier forget sets."""
     for each in filter(None, later):
         if each.epsilon == 0 and each.method in (
             "retrain",

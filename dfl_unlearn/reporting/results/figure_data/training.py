@@ -167,6 +167,7 @@ def _final_scores(view: ResultsView, history: History) -> tuple[PeerRange, ...]:
         if outcome.reference is not None and outcome.reference.history:
             name = f"retrained {view.asked[k]}".rstrip()
             last = outcome.reference.history.final.accuracy[-1]
+            last = np.delete(last, list(outcome.departed))
             retrained.setdefault(name, value_range_over_peers(name, "", last))
     if all(outcome.protocol_name != "retrain" for outcome in view.outcomes):
         ranges += retrained.values()
