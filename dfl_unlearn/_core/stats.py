@@ -82,26 +82,6 @@ def auc_standard_error(
     return np.asarray(np.sqrt(np.maximum(variance, 0) / (m * n)))
 
 
-def clopper_pearson(k: int, n: int, level: float = 0.95) -> tuple[float, float]:
-    """Return the exact two-sided confidence interval for k successes in n trials.
-
-    Each limit has an error probability of at most ``(1 - level) / 2``.
-
-    References:
-        Clopper and Pearson (1934), The use of confidence or fiducial limits
-        illustrated in the case of the binomial.
-
-    Example:
-        >>> low, high = clopper_pearson(95, 100)
-        >>> round(low, 10), round(high, 10)
-        (0.8871650889, 0.9835681208)
-    """
-    validate.number(above=0, below=1, level=level)
-    tail = (1 - level) / 2
-    upper = clopper_pearson_upper(k, n, tail)
-    return 1 - clopper_pearson_upper(n - k, n, tail), upper
-
-
 def clopper_pearson_upper(k: int, n: int, tail: float) -> float:
     """Return the exact one-sided upper confidence limit; 1 if ``k == n``."""
     from scipy.special import betainccinv

@@ -1,7 +1,6 @@
-r"""Group privacy and the triangle inequality for plain (epsilon, delta) guarantees.
+r"""Group privacy for plain (epsilon, delta) guarantees.
 
-Both are loose: deriving the sensitivity of the entire forget set, or adding RDP curves,
-is tighter wherever it is possible. Both follow from applying the definition
+It follows from applying the definition
 :math:`P(E) \le e^{\varepsilon} Q(E) + \delta` repeatedly.
 """
 
@@ -24,28 +23,6 @@ def group_privacy(epsilon: float, delta: float, k: int) -> tuple[float, float]:
     with np.errstate(over="ignore"):
         factor = float(np.exp(epsilon * np.arange(k)).sum())
     return k * epsilon, min(1.0, delta * factor) if delta else 0.0
-
-
-def dp_triangle_inequality(
-    first: tuple[float, float], second: tuple[float, float]
-) -> tuple[float, float]:
-    r"""Return the guarantee between two distributions that are close to a third.
-
-    Both arguments are (epsilon, delta) pairs that hold in both directions.
-
-    Returns:
-        :math:`(\varepsilon_1 + \varepsilon_2,\ \max(\delta_1 + e^{\varepsilon_1}
-        \delta_2,\ \delta_2 + e^{\varepsilon_2}\delta_1))`, valid in both directions.
-    """
-    _check_epsilon_delta(*first)
-    _check_epsilon_delta(*second)
-    delta = max(_chained_delta(first, second), _chained_delta(second, first))
-    return first[0] + second[0], min(1.0, delta)
-
-
-def _chained_delta(near: tuple[float, float], far: tuple[float, float]) -> float:
-    with np.errstate(over="ignore"):
-        return near[1] + (float(np.exp(near[0])) * far[1] if far[1] else 0.0)
 
 
 def _check_epsilon_delta(epsilon: float, delta: float) -> None:

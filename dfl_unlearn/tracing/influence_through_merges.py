@@ -12,23 +12,16 @@ from dfl_unlearn.engine.events.scheduler import EventPlanner
 _TRACE = 1e-100  # lower bound on the influence at any peer that is reached
 
 
-def update_mixing_weights(
-    setup: EngineSetup, source: int, rounds: int
+def mixing_weights_of_sources(
+    setup: EngineSetup, sources: Sequence[int], rounds: int
 ) -> NDArray[np.float64]:
-    """Return the weight of a peer's turns in every model per round, shape ``(T, N)``.
+    """Return the weight of each source's turns by round and model, ``(T, N, S)``.
 
     Every turn of the source adds 1 to the model it trains; model parts count equally.
     An entry is 0 if and only if no chain of events leads to it from those turns. Chains
     also run through other peers' steps, which couple all parts, and through their
     optimizer state.
     """
-    return mixing_weights_of_sources(setup, [source], rounds)[:, :, 0]
-
-
-def mixing_weights_of_sources(
-    setup: EngineSetup, sources: Sequence[int], rounds: int
-) -> NDArray[np.float64]:
-    """Return ``update_mixing_weights`` for S sources in one pass, ``(T, N, S)``."""
     planner, n = EventPlanner(setup), setup.data.n
     parts, remembers = len(planner.models[0].ages), not setup.config.local.plain
     # Weights per part, then reached flags; both are in that part's column slice.

@@ -267,12 +267,7 @@ def test_a_ledger_composes_exactly_for_one_sample_and_for_a_group(tmp_path):
 
 
 def test_plain_guarantees_chain():
-    for a, b, delta, other in cases((0.1, 2), (0.1, 2), (1e-6, 1e-4), (1e-6, 1e-4)):
-        chained = call(plain.dp_triangle_inequality, [a, delta], [b, other])
-        assert_near(chained[0], a + b)
-        assert_near(
-            chained[1], max(delta + mp.exp(a) * other, other + mp.exp(b) * delta)
-        )
+    for a, delta in cases((0.1, 2), (1e-6, 1e-4)):
         group = call(plain.group_privacy, a, delta, 3)
         assert_near(group[0], 3 * a)
         assert_near(group[1], delta * mp.expm1(3 * a) / mp.expm1(a))

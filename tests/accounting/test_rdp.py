@@ -9,7 +9,6 @@ from oracles.divergences import gaussian_log_density, renyi_divergence
 
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_epsilon
 from dfl_unlearn.accounting.group_and_triangle_bounds import (
-    dp_triangle_inequality,
     group_privacy,
 )
 from dfl_unlearn.accounting.mechanisms import (
@@ -493,18 +492,8 @@ def test_impossible_sampled_and_discrete_mechanisms_are_refused(kind, fields, er
         kind(**(sound | fields))
 
 
-def test_group_and_triangle_of_bare_pairs_meet_the_oracles():
+def test_groups_of_bare_pairs_meet_the_oracles():
     assert group_privacy(0.5, 1e-6, 3) == pytest.approx(
         (1.5, 5.3670030992e-6), abs=1e-16
     )
-    claim = (1.0, 1e-5)
-    assert dp_triangle_inequality(claim, claim) == pytest.approx(
-        (2, 3.7182818285e-5), abs=1e-15
-    )
-    half = (0.5, 1e-6)
-    assert dp_triangle_inequality(half, half) == pytest.approx(
-        (1, 2.6487212707e-6), abs=1e-16
-    )
     assert group_privacy(0.3, 0.0, 4) == pytest.approx((1.2, 0.0))
-    uneven = dp_triangle_inequality((0.1, 1e-3), (2.0, 0.0))
-    assert uneven[1] == pytest.approx(1e-3 * math.exp(2))

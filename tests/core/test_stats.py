@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from dfl_unlearn._core.stats import (
     auc,
     auc_standard_error,
-    clopper_pearson,
     clopper_pearson_upper,
     round_up,
 )
@@ -28,6 +27,13 @@ from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, Numerical
 )
 def test_clopper_pearson_upper_meets_the_oracles(k, n, tail, expected):
     assert clopper_pearson_upper(k, n, tail) == pytest.approx(expected, abs=6e-11)
+
+
+def clopper_pearson(k, n, level=0.95):
+    """The two-sided interval, from the upper limits of successes and failures."""
+    tail = (1 - level) / 2
+    upper = clopper_pearson_upper(k, n, tail)
+    return 1 - clopper_pearson_upper(n - k, n, tail), upper
 
 
 def test_clopper_pearson_interval_meets_the_oracles():

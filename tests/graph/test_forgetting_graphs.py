@@ -21,8 +21,8 @@ from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.methods.cgu import Cgu
 from dfl_unlearn.graph.methods.gif import Gif
 from dfl_unlearn.graph.methods.gnn_delete import GnnDelete
-from dfl_unlearn.graph.methods.graph_eraser import GraphEraser, ShardEnsemble
-from dfl_unlearn.graph.methods.idea import Idea, paper_retrain_distance_bound
+from dfl_unlearn.graph.methods.graph_eraser import GraphEraser
+from dfl_unlearn.graph.methods.idea import Idea
 from dfl_unlearn.graph.networks.logistic import (
     Logistic,
     OneVsRestObjective,
@@ -31,10 +31,10 @@ from dfl_unlearn.graph.networks.logistic import (
 from dfl_unlearn.graph.networks.models import Sgc
 from dfl_unlearn.graph.networks.ridge import (
     Ridge,
-    RidgeState,
     last_layer_inputs,
     ridge_sufficient_statistics,
 )
+from dfl_unlearn.graph.partition import GraphParts
 from dfl_unlearn.graph.steps.influence_step import InfluenceStep
 from dfl_unlearn.graph.steps.objective_perturbation import HiddenGradient
 from dfl_unlearn.graph.steps.output_perturbation import Claim
@@ -77,19 +77,6 @@ def test_two_exact_requests_are_one(ridge):
     then = forget(first, GRAPH(nodes=[5, 33]), "graph-editor").after
     once = forget(ridge, GRAPH(nodes=[5, 16, 33]), "graph-editor").after
     torch.testing.assert_close(then.params, once.params, rtol=0, atol=1e-9)
-
-
-def test_a_kept_inverse_gives_what_a_new_solution_gives(ridge):
-    state = RidgeState.of(ridge.personal, 1e-2)
-    rng = np.random.default_rng(0)
-    into = rng.normal(size=(3, 35)), rng.normal(size=(3, 2))
-    none = np.empty((0, 35)), np.empty((0, 2))
-    slow = state.with_rows_replaced(none, into)
-    fast = state.with_inverse().with_rows_replaced(none, into)
-    assert fast.inverse is not None
-    np.testing.assert_allclose(fast.solution(), slow.solution(), atol=1e-9)
-    back = fast.with_rows_replaced(into, none)
-    np.testing.assert_allclose(back.solution(), state.solution(), atol=1e-9)
 
 
 @pytest.mark.matrix(cover=())
@@ -170,22 +157,6 @@ def test_idea_claims_nothing_for_a_network_that_is_not_convex():
     assert "not convex" in done.outcome.notes[-1]
 
 
-def test_ideas_own_bound_grows_with_the_step():
-    constants = {
-        "lipschitz": 0.5,
-        "convexity": 1e-2,
-        "loss_bound": 0.9,
-        "samples": 34,
-        "forgotten": 1,
-        "touched": 18,
-    }
-    alone = paper_retrain_distance_bound(**constants)
-    assert alone == pytest.approx((0.5 + (4 * 0.34 * 0.9 * 18 + 0.25) ** 0.5) / 0.34)
-    assert paper_retrain_distance_bound(**constants, step_norm=0.67) == pytest.approx(
-        alone + 0.67
-    )
-
-
 @pytest.mark.matrix(cover=())
 @pytest.mark.parametrize("backbone", ["gcn", "gat"])
 def test_gnn_delete_leaves_the_network_and_hides_the_node(backbone):
@@ -256,12 +227,11 @@ def test_graph_eraser_trains_only_shards_that_held_something():
     assert same.tolist() == [k != owner[16] for k in range(3)]
     assert then.outcome.cost.sample_gradients < first.outcome.cost.sample_gradients
     assert then.outcome.certificate.status == "certified_conditional"
-    together = ShardEnsemble.of(then.after.model, then.outcome.personal)
-    said = together.probabilities()
-    torch.testing.assert_close(said.sum(dim=1), torch.ones(34))
-    for shard, member in enumerate(together.members):
+    parts = GraphParts(graph=then.after.graph, owner=owner.numpy(), peers=3)
+    separated = then.after.model.on(parts.separated())
+    for shard, member in enumerate(then.outcome.personal["shard-params"]):
         own = then.after.graph.train & (owner == shard).numpy()
-        found = together.model.logits(member).argmax(dim=1).numpy()
+        found = separated.logits(member).argmax(dim=1).numpy()
         assert (found == before.graph.y)[own].mean() > 0.8
 
 
@@ -327,7 +297,13 @@ def test_one_step_of_cgu_leaves_the_gradient_computed_elsewhere(nodes, left, bou
     assert float(new.gradient(weights + moved)[:, 0].norm()) == pytest.approx(
         left, rel=1e-3
     )
-    assert new.gradient_residual_bound(one) == pytest.approx(bound, rel=1e-3)
+    # The paper bounds that gradient by |Z| |D| |Z D| / 4 for a step D.
+    lengths = (
+        torch.linalg.matrix_norm(new.rows, 2) * one.norm() * (new.rows @ one).norm()
+    )
+    assert float(lengths) * max(1, new.max_row_norm) / 4 == pytest.approx(
+        bound, rel=1e-3
+    )
     assert done.outcome.certificate is None
 
 

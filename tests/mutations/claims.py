@@ -68,9 +68,12 @@ def subtracted_rows():
         leave, classes = task.delta.trained, one_hot_node_labels(old)
         moved = task.affected
         rows = sorted({*leave.tolist(), *moved.tolist()})
-        state = RidgeState.of(task.companions, task.recipe.penalty).with_rows_replaced(
-            (last_layer_inputs(old)[rows], classes[rows]),
-            (last_layer_inputs(new)[moved], classes[moved]),
+        state = RidgeState.of(task.companions, task.recipe.penalty)
+        removed, added = last_layer_inputs(old)[rows], last_layer_inputs(new)[moved]
+        state = replace(
+            state,
+            gram=state.gram - removed.T @ removed + added.T @ added,
+            cross=state.cross - removed.T @ classes[rows] + added.T @ classes[moved],
         )
         params = task.recipe.params(new, state.solution())
         return replace(whole, params=params)

@@ -22,16 +22,3 @@ def adam(start, gradients, *, rate=0.1, betas=(0.9, 0.999), eps=1e-8, joint=()):
         p = p - rate * corrected["m"] / (np.sqrt(corrected["v"]) + eps)
         path.append(p)
     return np.array(path)
-
-
-def variance_by_simulation(momentum, iterations, *, shared, runs, seed):
-    """Variance of a parameter over runs of SGD on independent unit normal gradients."""
-    rng = np.random.default_rng(seed)
-    p = np.zeros(runs)
-    buffers = {"forget": np.zeros(runs), "retain": np.zeros(runs)}
-    for _ in range(iterations):
-        for who in ("forget", "retain"):
-            key = "forget" if shared else who
-            buffers[key] = momentum * buffers[key] + rng.standard_normal(runs)
-            p -= buffers[key]
-    return p.var()

@@ -12,10 +12,6 @@ from torch import Tensor
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.tracing.influence_trace import ARRIVED
-
-FRONT = ARRIVED
-"""Multiple of 1/N of the influence at which ``front-time`` counts a peer as reached."""
 
 
 @metrics.register("spectral-gap")

@@ -5,8 +5,8 @@ trained by ``graph.networks.logistic``; the guarantee is that of
 ``graph.steps.objective_perturbation``. Deviations: each update draws fresh noise, as
 retraining would, whereas the paper keeps the training noise (two models with the same
 noise reveal their difference); more steps are taken if one is not enough; the budget is
-compared with the actual residual gradient, not with the paper's bound on it
-(``OneVsRestObjective.gradient_residual_bound``); the noise covers all classes jointly.
+compared with the actual residual gradient, not with the paper's bound on it;
+the noise covers all classes jointly.
 """
 
 from dataclasses import dataclass, field

@@ -6,14 +6,14 @@ between shards are dropped, and each shard trains its own GNN. The prediction is
 mean of their class probabilities. Only shards that hold part of the forget set are
 retrained.
 
-The guarantee covers the ensemble, not the task's parameters, which are never read. If
+The guarantee covers the ensemble, not the task's parameters, which are never read. Its
+members and partition are ``shard-params`` and ``shard-owner`` in the personal state. If
 there is no ensemble yet, the first request trains it on the retain set. Deviations: no
 shard weights are learned (that code's third aggregation). The partition was computed
 with the forgotten edges and stays unchanged, as the certificate states.
 """
 
 import time
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal
 
@@ -28,11 +28,9 @@ from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidHyperparameterError,
-    MissingInputError,
 )
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
-from dfl_unlearn.graph.networks.models import GraphModel
 from dfl_unlearn.graph.partition import GraphParts, partition_graph
 from dfl_unlearn.graph.training import fit
 from dfl_unlearn.rng import RngTree
@@ -158,33 +156,3 @@ class GraphEraser:
         touched = np.concatenate([task.delta.dead, task.delta.blanked])
         members[np.union1d(owner[touched], inside)] = torch.nan
         return owner, members
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class ShardEnsemble:
-    """GraphEraser's ensemble and its joint prediction.
-
-    ``members`` has shape ``(shards, P)``; ``model`` is on the graph without edges
-    between shards.
-    """
-
-    model: GraphModel
-    members: Tensor
-
-    @classmethod
-    def of(cls, model: GraphModel, personal: Mapping[str, Tensor]) -> "ShardEnsemble":
-        """Return the ensemble stored in an outcome's personal state."""
-        if "shard-params" not in personal:
-            raise MissingInputError(
-                "personal: must have shard-params, got "
-                f"{', '.join(sorted(personal)) or 'nothing'}; run graph-eraser first"
-            )
-        members, owner = personal["shard-params"], personal["shard-owner"].numpy()
-        parts = GraphParts(graph=model.graph, owner=owner, peers=len(members))
-        return cls(model=model.on(parts.separated()), members=members)
-
-    def probabilities(self) -> Tensor:
-        """Return the mean of the members' class probabilities, shape ``(N, C)``."""
-        with torch.no_grad():
-            each = [self.model.logits(row).softmax(dim=1) for row in self.members]
-        return torch.stack(each).mean(dim=0)

@@ -3,11 +3,10 @@
 Dong et al. (2024), *IDEA: a flexible framework of certified unlearning for graph neural
 networks*. The step is that of ``graph.steps.influence_step``. Deviation: the noise is
 calibrated to a public bound on the *measured* distance to the retrained minimum. The
-paper's bound (proposition 3, ``paper_retrain_distance_bound``) is valid but larger than
-that of doing nothing: 0.20 against 16 on the karate club.
+paper's bound (proposition 3) is valid but larger than that of doing nothing:
+0.20 against 16 on the karate club.
 """
 
-import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -121,23 +120,3 @@ class Idea:
             notes=notes,
             evidence=evidence,
         )
-
-
-def paper_retrain_distance_bound(
-    *,
-    lipschitz: float,
-    convexity: float,
-    loss_bound: float,
-    samples: int,
-    forgotten: int,
-    touched: int,
-    step_norm: float = 0.0,
-) -> float:
-    """Return the paper's bound on the distance to the retrained model.
-
-    Theorem 2 bounds the unchanged model (``step_norm=0``). Proposition 3 adds the norm
-    of the step, so a step can only loosen this bound.
-    """
-    first = lipschitz * forgotten
-    root = math.sqrt(4 * samples * convexity * loss_bound * touched + first**2)
-    return (first + root) / (samples * convexity) + step_norm

@@ -144,19 +144,6 @@ class OneVsRestObjective:
             f"{self.penalty / len(self.rows):g} and a gradient of {norm:.3g}; raise it"
         )
 
-    def gradient_residual_bound(self, move: Tensor) -> float:
-        """Return the papers' bound on the gradient after one exact Newton step.
-
-        It is ``1/4 |Z| |D| |Z D|`` for a class whose weights move by D [code], if rows
-        have norm at most 1; otherwise it is scaled by the largest norm. ``move`` has
-        shape ``(d, C)``.
-        """
-        spectral = float(torch.linalg.matrix_norm(self.rows, ord=2))
-        lengths = torch.linalg.vector_norm(move, dim=0)
-        seen = torch.linalg.vector_norm(self.rows @ move, dim=0)
-        longest = max(1.0, self.max_row_norm)
-        return float((lengths * seen).norm()) * spectral * longest / 4
-
 
 class _Hessian:
     """The Hessian of F at given weights; it is block-diagonal over classes."""

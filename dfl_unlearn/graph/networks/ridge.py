@@ -1,4 +1,4 @@
-r"""Ridge regression on the propagated features of a linear GNN, and its update.
+r"""Ridge regression on the propagated features of a linear GNN.
 
 GraphEditor (Cong and Mahdavi, 2022) unlearns from linear GNNs without training; only
 its abstract was read, and the algebra here is standard. With the rows H = [P^L X, 1] of
@@ -6,14 +6,12 @@ the training nodes and their one-hot labels Y, in float64,
 
     W = argmin ||H W - Y||^2 + lambda ||W||^2 = M B,  M = (H'H + lambda I)^-1, B = H'Y.
 
-Rows can be removed and added by the Woodbury identity, or by updating H'H if there are
-many. That is exact only in real arithmetic: removing a row leaves a rounding error that
-grows with its size. No guarantee depends on it; ``graph-editor`` rebuilds H'H from the
-retain set.
+Subtracting a row from H'H would leave a rounding error that grows with its size, so
+``graph-editor`` rebuilds the sums from the retain set.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -27,7 +25,6 @@ from dfl_unlearn.errors import NumericalError
 from dfl_unlearn.graph.networks.models import Gat, GraphModel, Sgc
 from dfl_unlearn.rng import RngTree
 
-_SMALLEST = 1e-8  # below this eigenvalue the Woodbury identity loses precision
 _RELATIVE_PENALTIES = np.logspace(-3, 2, 11)  # times the mean eigenvalue of H'H
 
 Array = NDArray[np.float64]
@@ -65,21 +62,17 @@ class Ridge:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RidgeState:
-    """Sufficient statistics for the update; private, as they derive from the data.
+    """Sufficient statistics of the fit; private, as they derive from the data.
 
-    ``gram`` is H'H ``(d, d)``, ``cross`` H'Y ``(d, C)``, ``inverse`` M ``(d, d)`` if
-    computed, and ``penalty`` lambda.
+    ``gram`` is H'H ``(d, d)``, ``cross`` H'Y ``(d, C)``, and ``penalty`` lambda.
     """
 
     gram: Array
     cross: Array
-    inverse: Array | None = None
     penalty: float
 
     def solution(self) -> Array:
         """Return W, shape ``(d, C)``."""
-        if self.inverse is not None:
-            return self.inverse @ self.cross
         return np.asarray(cho_solve(self._cholesky_factor(), self.cross))
 
     def cross_validated(self, rows: int) -> Array:
@@ -102,47 +95,17 @@ class RidgeState:
         penalty = min(_RELATIVE_PENALTIES * (values.mean() or 1.0), key=criterion)
         return np.asarray(vectors @ (cross / (values + penalty)[:, None]))
 
-    def with_rows_replaced(
-        self, out: tuple[Array, Array], into: tuple[Array, Array]
-    ) -> "RidgeState":
-        """Return the state after removing the rows ``out`` and adding ``into``.
-
-        Each is a pair of rows of H, ``(r, d)``, and of Y. The result has rounding
-        errors of the size of the removed rows, which may leak information about them.
-        """
-        gram = self.gram - out[0].T @ out[0] + into[0].T @ into[0]
-        cross = self.cross - out[0].T @ out[1] + into[0].T @ into[1]
-        after = replace(self, gram=gram, cross=cross, inverse=None)
-        few = 2 * (len(out[0]) + len(into[0])) < len(gram)
-        if self.inverse is None or not few:
-            return after
-        inverse = _woodbury_inverse_update(self.inverse, out[0], -1)
-        if inverse is not None:
-            inverse = _woodbury_inverse_update(inverse, into[0], 1)
-        return after if inverse is None else replace(after, inverse=inverse)
-
-    def with_inverse(self) -> "RidgeState":
-        """Return the state with M, which makes the update of few rows cheap."""
-        identity = np.eye(len(self.gram))
-        return replace(
-            self, inverse=np.asarray(cho_solve(self._cholesky_factor(), identity))
-        )
-
     def tensors(self) -> dict[str, Tensor]:
         """Return the state as named tensors, float64."""
         named = {"gram": self.gram, "cross": self.cross}
-        if self.inverse is not None:
-            named["inverse"] = self.inverse
         return {name: torch.from_numpy(value) for name, value in named.items()}
 
     @classmethod
     def of(cls, tensors: Mapping[str, Tensor], penalty: float) -> "RidgeState":
         """Return the state of named tensors."""
-        inverse = tensors.get("inverse")
         return cls(
             gram=tensors["gram"].numpy(),
             cross=tensors["cross"].numpy(),
-            inverse=None if inverse is None else inverse.numpy(),
             penalty=penalty,
         )
 
@@ -157,18 +120,6 @@ class RidgeState:
                 "or raise it"
             ) from error
         return factor
-
-
-def _woodbury_inverse_update(inverse: Array, rows: Array, sign: int) -> Array | None:
-    """Return (A + sign rows'rows)^-1 from A^-1; None if it is ill-conditioned."""
-    if not len(rows):
-        return inverse
-    wide = inverse @ rows.T
-    inner = np.eye(len(rows)) + sign * (rows @ wide)
-    if np.linalg.eigvalsh(inner)[0] < _SMALLEST:
-        return None
-    updated = inverse - sign * (wide @ cho_solve(cho_factor(inner), wide.T))
-    return np.asarray((updated + updated.T) / 2)
 
 
 def last_layer_inputs(model: GraphModel, params: Tensor | None = None) -> Array:

@@ -278,35 +278,3 @@ def stochastic_round_bfloat16(value: Tensor, generator: torch.Generator) -> Tens
     noise = torch.randint(2**16, bits.shape, dtype=torch.int32, generator=generator)
     upper = (bits + noise.to(bits.device)) & -(2**16)
     return upper.view(torch.float32).bfloat16()
-
-
-def shared_momentum_variance(momentum: float, iterations: int) -> float:
-    r"""Return the variance of a parameter under one momentum buffer.
-
-    This is for SGD with ``momentum`` alpha in [0, 1) and no dampening, after T >= 0
-    ``iterations`` of one forget and one retain step, with learning rate 1 and
-    independent gradients of mean 0 and variance 1: :math:`\sum_{i=0}^{2T-1} A_i^2` with
-    :math:`A_i = (1 - \alpha^{i+1}) / (1 - \alpha)`. It is at least
-    ``dual_momentum_variance``.
-
-    References:
-        Zhong, Luo and Liu (2025), Theorem 3.5 (the inequality).
-    """
-    return _single_buffer_variance(momentum, iterations, steps=2)
-
-
-def dual_momentum_variance(momentum: float, iterations: int) -> float:
-    r"""Return the variance of a parameter under two momentum buffers.
-
-    :math:`2 \sum_{i=0}^{T-1} A_i^2`, with the arguments of
-    ``shared_momentum_variance``.
-    """
-    return 2 * _single_buffer_variance(momentum, iterations, steps=1)
-
-
-def _single_buffer_variance(momentum: float, iterations: int, *, steps: int) -> float:
-    """Return the variance under one buffer that takes ``steps`` steps per iteration."""
-    validate.number(momentum=momentum, at_least=0, below=1)
-    validate.integer(iterations=iterations, at_least=0)
-    powers = range(1, steps * iterations + 1)
-    return float(sum(((1 - momentum**k) / (1 - momentum)) ** 2 for k in powers))

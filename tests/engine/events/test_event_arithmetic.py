@@ -30,7 +30,7 @@ from dfl_unlearn.tracing.exact_influence import (
     track_influence,
     who_influenced,
 )
-from dfl_unlearn.tracing.influence_through_merges import update_mixing_weights
+from dfl_unlearn.tracing.influence_through_merges import mixing_weights_of_sources
 from tests.engine.events.event_cases import (
     L2,
     RATE,
@@ -104,7 +104,7 @@ def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, fa
         back.values, slopes[:, source] @ back.direction, atol=1e-8
     )
     np.testing.assert_array_equal(
-        update_mixing_weights(run.setup, source, 12) > 0, trace.norms > 0
+        mixing_weights_of_sources(run.setup, [source], 12)[..., 0] > 0, trace.norms > 0
     )
 
 
@@ -141,14 +141,16 @@ def test_forgetting_moves_no_event_and_no_model_outside_the_causal_cone(trainer)
     moved = (other.state.params != run.state.params).any(dim=1).numpy()
     assert 0 < moved.sum() < 24
     np.testing.assert_array_equal(
-        update_mixing_weights(run.setup, source, 6)[-1] > 0, moved
+        mixing_weights_of_sources(run.setup, [source], 6)[..., 0][-1] > 0, moved
     )
 
 
 def test_averaging_in_pairs_keeps_every_turn_of_the_source():
     run = trained(PairwiseGossip())
     turns = sum(m.source == 2 for m in run.messages())
-    assert update_mixing_weights(run.setup, 2, 12)[-1].sum() == pytest.approx(turns)
+    assert mixing_weights_of_sources(run.setup, [2], 12)[..., 0][
+        -1
+    ].sum() == pytest.approx(turns)
 
 
 @pytest.mark.parametrize(

@@ -4,16 +4,12 @@ import itertools
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
-from hypothesis import strategies as st
-from oracles.dual_optimizers import adam, variance_by_simulation
+from oracles.dual_optimizers import adam
 
 from dfl_unlearn.errors import InvalidArgumentError, InvalidHyperparameterError
 from dfl_unlearn.unlearning.methods.dual_optim_optimizers import (
     DecoupledAdam,
     DualOptimizer,
-    dual_momentum_variance,
-    shared_momentum_variance,
     stochastic_round_bfloat16,
 )
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
@@ -276,46 +272,3 @@ def test_a_second_moment_in_bfloat16_does_not_stall():
     exact = 1 - 0.999**3000
     assert dual.forget.state[p]["v"].float().mean() == pytest.approx(exact, rel=0.02)
     assert nearest.float() < 0.6 * exact  # what rounding to the nearest would do
-
-
-# Oracle O6.
-TABLE = [
-    (0.9, 1, 4.61, 2.0),
-    (0.9, 2, 23.780821, 9.22),
-    (0.9, 10, 838.85244396, 404.21386834),
-    (0.5, 10, 73.33334096, 66.68228912),
-    (0.0, 7, 14.0, 14.0),
-]
-
-
-@pytest.mark.parametrize(("momentum", "iterations", "shared", "dual"), TABLE)
-def test_variances_are_those_of_the_table(momentum, iterations, shared, dual):
-    assert shared_momentum_variance(momentum, iterations) == pytest.approx(
-        shared, rel=1e-9
-    )
-    assert dual_momentum_variance(momentum, iterations) == pytest.approx(dual, rel=1e-9)
-
-
-@given(momentum=st.floats(0, 0.999), iterations=st.integers(0, 60))
-def test_two_buffers_never_have_the_larger_variance(momentum, iterations):
-    shared = shared_momentum_variance(momentum, iterations)
-    assert dual_momentum_variance(momentum, iterations) <= shared * (1 + 1e-12)
-
-
-@pytest.mark.statistical
-@pytest.mark.parametrize("shared", [True, False])
-def test_variances_are_those_of_a_simulation(shared):
-    # 200,000 runs: the relative standard error is sqrt(2 / runs) = 0.32 %; 1 % is 3.2
-    # of them, once in 700 draws of the fixed seed. The other buffer's value fails.
-    seen = variance_by_simulation(0.9, 10, shared=shared, runs=200_000, seed=5)
-    right, wrong = shared_momentum_variance(0.9, 10), dual_momentum_variance(0.9, 10)
-    if not shared:
-        right, wrong = wrong, right
-    assert seen == pytest.approx(right, rel=0.01)
-    assert seen != pytest.approx(wrong, rel=0.01)
-
-
-@pytest.mark.parametrize("momentum", [1.0, -0.1, float("nan")])
-def test_a_momentum_that_is_none_is_refused(momentum):
-    with pytest.raises(InvalidArgumentError, match="momentum"):
-        dual_momentum_variance(momentum, 3)
