@@ -205,6 +205,30 @@ def scores(frame: pd.DataFrame, world: str) -> dict[str, float]:
     return dict(zip(rows["metric"], rows["value"], strict=True))
 
 
+def updated(committed: pd.DataFrame, measured: pd.DataFrame) -> pd.DataFrame:
+    """Return the committed replicates, with new rows for the measured protocols.
+
+    Raises:
+        SystemExit: If the references differ, so that the rows are not comparable.
+    """
+    keys = [*SETTING, "seed", "budget", "method"]
+    old = committed.set_index(keys)
+    new = measured.set_index(keys)
+    references = new.index[new.index.isin(REFERENCES, level="method")]
+    both = [table.reindex(references, columns=SCORES) for table in (old, new)]
+    if not np.allclose(*both, atol=1e-6, equal_nan=True):  # the file has six digits
+        raise SystemExit(
+            "update: training or retraining scores differently than in the committed "
+            "table; regenerate all rows"
+        )
+    new = new.drop(references)
+    # A tuned row also goes if its protocol no longer has a trial within the budget.
+    outdated = old.index.droplevel("budget").isin(new.index.droplevel("budget"))
+    merged = pd.concat([old[~outdated], new])
+    order = old.index.append(new.index).intersection(merged.index, sort=False)
+    return merged.loc[order].reset_index()
+
+
 def averaged(replicates: pd.DataFrame) -> pd.DataFrame:
     """Return means over seeds, the weakest guarantee, the best gaps and verdicts."""
     keys = [*SETTING, "budget", "method"]
@@ -242,6 +266,7 @@ def verdicts(replicates: pd.DataFrame) -> Iterator[tuple[tuple, dict[str, Any]]]
             key: own.set_index("seed")[list(SCORES)].to_dict("index")
             for key, own in rows.groupby(["budget", "method"])
         }
+        exact = (rows["claim"] == "exact").groupby([rows.budget, rows.method]).all()
         retrained = by_row[DEFAULTS, "retrain"]
         worlds = {
             seed: {"before": before, "reference": retrained[seed]}
@@ -250,7 +275,7 @@ def verdicts(replicates: pd.DataFrame) -> Iterator[tuple[tuple, dict[str, Any]]]
         signal = signal_metric(list(worlds.values()))
         for key, own in by_row.items() if signal else ():
             match = match_of(((k, worlds[k] | {"after": own[k]}) for k in own), signal)
-            match = match._replace(complete=len(own) == len(worlds))
+            match = match._replace(complete=len(own) == len(worlds), exact=exact[key])
             yield (*setting, *key), match.columns()
 
 

@@ -31,8 +31,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cache
 from hashlib import sha256
 from importlib import metadata
@@ -59,12 +60,22 @@ def main(arguments: list[str] | None = None) -> None:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--list", action="store_true", help="show states; run nothing")
     mode.add_argument("--check", action="store_true", help="compare small runs")
+    mode.add_argument(
+        "--rows",
+        nargs="+",
+        default=[],
+        metavar="KEY=VALUE",
+        help="measure only the rows that these settings select",
+    )
     args = parser.parse_args(arguments)
     owners = {name: one for one in JOBS for name in (one.name, *one.files)}
     for name in args.names:
         if Path(name).name not in owners:
             parser.error(f"names: must be a job or its file, got {name!r}; see --list")
     named = [owners[Path(name).name] for name in args.names]
+    if args.rows and not (named and all(one.updates_rows for one in named)):
+        able = ", ".join(one.name for one in JOBS if one.updates_rows)
+        parser.error(f"--rows: must follow one of [{able}], got {args.names}")
     failed = []
     for one in [one for one in JOBS if one in named or not named]:
         status = state(one, run_check=args.check)
@@ -76,7 +87,7 @@ def main(arguments: list[str] | None = None) -> None:
         if status.startswith(UNCHANGED) and not named:
             continue
         try:
-            regenerate(one)
+            regenerate(one, args.rows)
         except JobError as error:
             print(f"{one.name}: files not replaced: {error}", file=sys.stderr)
             failed.append(one.name)
@@ -226,10 +237,16 @@ def unchanged_code(one: Job, code: str, folder: Path) -> Iterator[None]:
             raise JobError("the code changed during the run; run it again")
 
 
-def regenerate(one: Job) -> None:
-    """Run the calls that are not complete, then replace the job's files and record."""
+def regenerate(one: Job, rows: Sequence[str] = ()) -> None:
+    """Run the calls that are not complete, then replace the job's files and record.
+
+    With the overrides ``rows``, the script keeps the other rows, and the record lists
+    this run under ``updates``.
+    """
     from dfl_unlearn.engine.rounds.evaluation_and_run_digest import versions
 
+    if rows:
+        one = replace(one, calls=((*one.calls[-1], *rows, "update=true"),))
     code, commit = code_digest(one), commit_of(one)
     folder = work_folder(one.name, code)
     done = [folder / f"call-{number}" for number in range(len(one.calls))]
@@ -247,6 +264,10 @@ def regenerate(one: Job) -> None:
         "versions": versions(),
         "files": {name: digest(content) for name, content in contents.items()},
     }
+    if rows:
+        whole = json.loads(expected(f"{one.name}.record.json").read_text())
+        updates = [*whole.get("updates", []), record]
+        record = whole | {"files": record["files"], "updates": updates}
     contents[f"{one.name}.record.json"] = f"{json.dumps(record, indent=2)}\n".encode()
     for name, content in contents.items():  # the record last
         write_file(expected(name), content)

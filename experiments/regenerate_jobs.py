@@ -25,6 +25,7 @@ class Job:
         measured: Pattern of the columns with measured time or memory, which ``--check``
             ignores.
         unchecked: Why the job has no small run, if it has none.
+        updates_rows: Whether the script takes ``update=true``, for ``--rows``.
     """
 
     name: str
@@ -37,6 +38,7 @@ class Job:
     small: tuple[str, ...] = field(default=(), repr=False)
     measured: str = field(default=MEASURED, repr=False)
     unchecked: str = field(default="", repr=False)
+    updates_rows: bool = field(default=False, repr=False)
 
 
 def job(name: str, *outputs: str, script: str = "", **more: Any) -> Job:
@@ -257,6 +259,7 @@ JOBS = (
         "seeds=seeds.csv",
         script="unlearning_benchmark.py",
         calls=(("data=mnist",),),
+        updates_rows=True,
         # Softmax regression has no hidden representation for ManiF-SMC.
         expected_errors=(*UNSUPPORTED, "MissingInputError: model: must have features"),
         small=overrides(seeds=[1, 2], rounds=20, peers=7),

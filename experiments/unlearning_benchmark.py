@@ -45,6 +45,7 @@ from benchmark_replicates import (
     Scenario,
     averaged,
     replicate,
+    updated,
     warm_up,
     with_tuned_training,
 )
@@ -74,6 +75,7 @@ from dfl_unlearn.unlearning.single_model.interface import methods as local_metho
 
 NAME = Path(__file__).stem
 OWNER = 3
+COMMITTED = Path(__file__).parent / "expected" / f"{NAME}_mnist"
 REQUESTS = {
     "peer": ForgetRequest.whole_peer(OWNER),
     "class": ForgetRequest.class_(5),
@@ -119,6 +121,8 @@ class Settings:
         rounds: Rounds of training; None for the default.
         memorized_rows: Training images of the setting ``memorized``; 0 leaves it out.
         memorized_budget: Its budget, in percent.
+        update: With ``topologies``, whether to complete the tables with the committed
+            rows of all other settings and protocols.
         jobs: Cases run in parallel.
     """
 
@@ -140,6 +144,7 @@ class Settings:
     rounds: int | None = 200
     memorized_rows: int = 1000
     memorized_budget: int = 20
+    update: bool = False
     jobs: int = 2
 
     def __post_init__(self) -> None:
@@ -226,6 +231,12 @@ def write_replicated(settings: Settings, folder: Path, sweeps: Path) -> None:
         tasks += [(scenario, tried, seed) for seed in settings.seeds]
     parts = side_by_side(cached_replicate, settings, tasks, settings.jobs)
     replicates = pd.DataFrame([row for part in parts for row in part])
+    if settings.update:
+        replicates = updated(pd.read_csv(f"{COMMITTED}_seeds.csv"), replicates)
+        committed = pd.read_csv(
+            f"{COMMITTED}.csv", index_col=[*SETTING, "budget", "method"]
+        )
+        values = committed["settings"].to_dict() | values
     replicates.to_csv(folder / "seeds.csv", index=False, float_format="%.6g")
     means = averaged(replicates).set_index([*SETTING, "budget", "method"])
     means["settings"] = [values.get(key) for key in means.index]

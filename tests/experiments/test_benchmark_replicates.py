@@ -77,3 +77,30 @@ def test_training_is_tuned_before_the_protocols(replicates, scenario):
         "ring", scenario.draw(2)["data"], "logistic", rounds=20
     ).config.local
     assert tuned.draw(2)["config"].local.learning_rate == 1.5 * usual.learning_rate
+
+
+@pytest.fixture
+def committed(replicates):
+    expected = Path(replicates.__file__).with_name("expected")
+    return pd.read_csv(expected / "unlearning_benchmark_mnist_seeds.csv")
+
+
+def test_an_update_replaces_only_the_measured_protocols(replicates, committed):
+    is_mlp = committed.model == "mlp"
+    is_outdated = is_mlp & (committed.method == "r2d")
+    is_tuned = committed.budget != "defaults"
+    is_reference = is_mlp & (committed.method == "retrain")
+    measured = committed[is_reference | (is_outdated & ~is_tuned)].assign(cost=7.0)
+    expected = committed.assign(cost=committed.cost.mask(is_outdated, 7.0))
+    expected = expected[~(is_outdated & is_tuned)].reset_index(drop=True)
+    pd.testing.assert_frame_equal(replicates.updated(committed, measured), expected)
+    with pytest.raises(SystemExit, match="regenerate all rows"):
+        replicates.updated(committed, measured.assign(gap=0.001))
+
+
+@pytest.mark.parametrize(("claim", "verdict"), [("exact", "yes"), ("none", "no")])
+def test_an_exact_row_is_judged_by_its_accuracy(replicates, committed, claim, verdict):
+    rows = committed.query("model == 'logistic' and request == 'backdoor'").copy()
+    rows.loc[rows.method == "fast-retrain", ["attack-success", "claim"]] = 0.2, claim
+    means = replicates.averaged(rows).query("method == 'fast-retrain'")
+    assert set(means["matches-retraining"]) == {verdict}

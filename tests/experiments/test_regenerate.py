@@ -380,3 +380,20 @@ def test_every_small_run_has_valid_settings(regenerate, monkeypatch):
         settings = choose(script.QUICK, script.FULL, None, arguments)
         assert settings != script.FULL, job.name
         assert set(job.whole) <= set(record["calls"][0]["settings"]), job.name
+
+
+def test_an_update_of_rows_keeps_the_record_of_the_others(regenerate, toy, monkeypatch):
+    regenerate.main([])
+    path = regenerate.expected("toy.record.json")
+    whole = json.loads(path.read_text())
+    (toy / "experiments/helper.py").write_text("VALUE = 22")
+    with pytest.raises(SystemExit):
+        regenerate.main(["toy", "--rows", "model=1"])
+    job = replace(regenerate.JOBS[0], updates_rows=True)
+    monkeypatch.setattr(regenerate, "JOBS", (job,))
+    regenerate.main(["toy", "--rows", "model=1"])
+    record = json.loads(path.read_text())
+    assert record["calls"] == whole["calls"]
+    (update,) = record["updates"]
+    assert update["calls"][0]["arguments"][-3:] == ["b", "model=1", "update=true"]
+    assert regenerate.state(job).startswith("not checked: other code")
