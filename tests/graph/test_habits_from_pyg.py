@@ -1,14 +1,17 @@
 """What a user of PyTorch Geometric would try gets a right answer or a clear refusal."""
 
+import re
 from dataclasses import replace
 
 import networkx as nx
+import numpy as np
 import pytest
 import torch
+from scipy.sparse import csr_array
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedModelError
-from dfl_unlearn.graph import from_networkx, load_graph, partition_graph, peers_of
+from dfl_unlearn.graph import Gcn, from_networkx, load_graph, partition_graph, peers_of
 
 PARTS = partition_graph(load_graph("karate"), 3, "random")
 
@@ -46,4 +49,23 @@ def test_small_features_get_a_warning_and_the_same_settings(scale, caplog):
     parts = replace(PARTS, graph=replace(PARTS.graph, x=PARTS.graph.x * scale))
     run = dfl.simulate("path", *peers_of(parts, "gcn"), rounds=1)
     assert run.config.local.learning_rate == 0.05
-    assert ("learning_rate=0.5" in caplog.text) == (scale < 1)
+    assert ("multiply them by 16" in caplog.text) == (scale < 1)
+
+
+@pytest.mark.long
+def test_the_warnings_remedy_works_for_features_that_sum_to_one(caplog):
+    network = nx.planted_partition_graph(6, 40, 0.08, 0.004, seed=3)
+    graph = from_networkx(network, "block")
+    rng = np.random.default_rng(0)
+    is_topical = np.arange(600) % 6 == graph.y[:, None]
+    words = rng.random(is_topical.shape) < np.where(is_topical, 0.09, 0.02)
+    features = (words / words.sum(axis=1, keepdims=True)).astype(np.float32)
+
+    def accuracy(factor):
+        parts = partition_graph(replace(graph, x=csr_array(factor * features)), 3)
+        run = dfl.simulate("path", *peers_of(parts, Gcn(hidden=16)))
+        return run.history.accuracy[-1].mean()
+
+    assert accuracy(1) < 0.5
+    factor = int(re.search(r"multiply them by (\d+)", caplog.text)[1])
+    assert accuracy(factor) > 0.85

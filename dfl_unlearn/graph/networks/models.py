@@ -52,6 +52,7 @@ from dfl_unlearn.models.modules.pretraining_assumptions import (
 
 _LARGEST = 2**24  # inputs are node indices, which float32 holds exactly up to here
 _SMALL_NORM = 0.5  # k equal features that sum to 1 have the norm 1 / sqrt(k)
+_USUAL_NORM = 4.0  # about that of a citation graph's word indicators
 OPERATED = Assumption(
     name="network without operators",
     value="has those of gnn-delete",
@@ -273,12 +274,13 @@ class GraphModel(ModelOnGraph):
     def warn_of_small_features(self) -> None:
         """Warn if the default learning rate is too low for the nodes' features."""
         norm = float(np.sqrt(np.median(self.graph.x.power(2).sum(axis=1))))
-        if norm < _SMALL_NORM and not self.convex:
+        if 0 < norm < _SMALL_NORM and not self.convex:
+            # A higher rate is no remedy: it is unstable on some non-IID partitions.
             logging.getLogger(__name__).warning(
-                "node features have a median norm of only %.2f, so default training "
-                "learns little; pass converging(data, model) as config, with "
-                "learning_rate=0.5 in its local steps",
+                "node features have a median norm of only %.2g, so default training "
+                "may learn little; multiply them by %d",
                 norm,
+                2 ** round(np.log2(_USUAL_NORM / norm)),
             )
 
     def _architecture(self) -> dict[str, object]:
