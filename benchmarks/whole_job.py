@@ -156,8 +156,8 @@ def run_ours(job: Job) -> tuple[Result, Work]:
     with Profile() as profile:
         run = simulate(topology, data, job.model, rounds=job.rounds)
         comparison = compare(run, ForgetRequest.whole_peer(FORGOTTEN), ["retrain"])
-        str(comparison)
-    seconds, table = time.process_time() - began, comparison.to_frame()
+        table = comparison.to_frame()  # printing would add a membership attack
+    seconds = time.process_time() - began
     result = Result(
         seconds=seconds,
         scores={
