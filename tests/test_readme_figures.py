@@ -1,11 +1,13 @@
 """The figures in the README are those of their tables, rounded."""
 
+import json
 import re
 from pathlib import Path
 
 import pandas as pd
 import pytest
 
+import dfl_unlearn
 from tests.test_docs import blocks, table_rows
 
 ROOT = Path(__file__).parents[1]
@@ -143,7 +145,7 @@ def mnist_rows(mnist, label, words):
 
 @pytest.mark.parametrize("budget", ["defaults", "tuned"])
 def test_the_verdicts_on_mnist_are_those_of_the_committed_table(mnist, budget):
-    rows = table_rows(RESULTS, budget)
+    rows = table_rows(RESULTS if budget == "defaults" else FURTHER, budget)
     published = {row[budget].strip("`") for row in rows}
     assert published >= set(mnist.method) - {"retrain", *REFERENCES.values()}
     for row in rows:
@@ -158,7 +160,7 @@ def test_the_verdicts_on_mnist_are_those_of_the_committed_table(mnist, budget):
 @pytest.mark.parametrize("model", ["softmax", "MLP"])
 def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model, budget):
     setting = f"{model}, {budget}"
-    rows = table_rows(RESULTS, setting)
+    rows = table_rows(FURTHER, setting)
     assert len(rows) > 10
     for row in rows:
         label = row.pop(setting)
@@ -185,6 +187,17 @@ def test_the_headline_is_the_committed_result_of_the_defaults(mnist):
         assert row.pop("matches") == measured["matches-retraining"]
         for title, cell in row.items():
             assert rounds_to(100 * measured[METRICS[title]], cell), (setting, title)
+
+
+@pytest.mark.parametrize("model", ["softmax", "MLP"])
+def test_the_headlines_baseline_follows_its_stated_rule(mnist, model):
+    setting = [model, "defaults", "graph", "backdoor"]
+    methods = set(mnist.method) - {"one-shot-newton"}
+    rows = pd.concat(mnist_rows(mnist, method, setting) for method in methods)
+    is_cheap = rows[["cost", "bytes", "simulated-time"]].max(axis=1) <= 0.5
+    rivals = rows[is_cheap & rows.claim.isin(["none", "heuristic"])].set_index("method")
+    *_, last = (row for row in table_rows(README, "guarantee") if row["model"] == model)
+    assert last["protocol"].strip("`") == rivals["attack-success"].idxmin()
 
 
 def test_the_result_on_untrained_filters_is_that_of_the_committed_table():
@@ -247,8 +260,49 @@ def test_the_counts_for_dual_optim_at_a_peer_are_those_of_the_committed_table():
 def test_the_verdict_on_manif_smc_is_that_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "compare_methods_manif.csv")
     gaps = 100 * table.pivot(index="setting", columns="method", values="gap")
-    for method in ("manif-smc, input", "manif-centroid", "original"):
-        assert states(PAPERS, *span(gaps[method], 1))
+    rivals = gaps.filter(regex="^(?!manif|original|retrain)")
+    measured = {
+        "no unlearning": gaps["original"],
+        "published neighbours": gaps["manif-smc"],
+        "input neighbours": gaps["manif-smc, input"],
+        "`manif-centroid`": gaps["manif-centroid"],
+        "best baseline": rivals.min(axis=1),
+    }
+    for row in table_rows(PAPERS, "best baseline"):
+        setting = f"mnist, {row.pop('forget set').strip('`')}, one model"
+        for title, cell in row.items():
+            assert rounds_to(measured[title][setting], cell), (setting, title)
+
+
+def test_the_verdict_on_lune_is_that_of_the_committed_table():
+    means = pd.read_csv(EXPECTED / "lm_lune.csv").groupby("case").mean()
+    cases = ["before", "full 1e-4", "lune 4e-4", "lune + retain"]
+    measured = means.loc[cases, ["same", "other_capitals", "peak_gb", "cpu_s"]]
+    assert_rounded(table_rows(PAPERS, "memory (GB)"), measured)
+
+
+def test_the_verdict_on_a_single_image_is_that_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "vlm_siu_smolvlm.csv").groupby("variant", sort=False)
+    measured = table[["dogs", "rephrased", "others"]].mean()
+    assert_rounded(table_rows(PAPERS, "when rephrased"), measured)
+
+
+def assert_rounded(rows, measured):
+    for row, values in zip(rows, measured.to_numpy(), strict=True):
+        label, *cells = row.values()
+        for cell, value in zip(cells, values, strict=True):
+            assert not cell or rounds_to(value, cell), label
+
+
+def test_the_list_of_experiments_gives_the_version_of_each_record():
+    lines = (EXPECTED.parent / "README.md").read_text().splitlines()
+    for path in EXPECTED.glob("*.record.json"):
+        record = json.loads(path.read_text())
+        links = [f"(expected/{name})" for name in record["files"]]
+        (line,) = (line for line in lines if any(link in line for link in links))
+        runs = [record, *record.get("updates", [])]
+        versions = [run["versions"]["dfl_unlearn"] for run in runs]
+        assert re.findall(r"\d[\w.]+", line.split("|")[4]) == versions, path.name
 
 
 def test_the_small_benchmarks_ties_and_times_are_those_of_the_committed_table():
@@ -296,6 +350,20 @@ def test_the_example_prints_the_output_below_it(capsys, tmp_path, monkeypatch):
     # Another processor may round differently, and take another step of the solver.
     assert_same_table(scores, shown_scores, rel=0.005, abs=0.05)
     assert_same_table(costs, shown_costs, rel=0.1)
+
+
+@pytest.mark.slow
+def test_the_sweeps_effects_appear_with_eight_other_seeds(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    *_, code = blocks(README, "python").values()
+    names = {"dfl": dfl_unlearn}
+    exec(code.replace("seeds=range(4)", "seeds=range(100, 108)"), names)
+    frame = names["result"].to_frame()
+    assert set(frame["runs"]) == {8}
+    frame = frame.pivot(index="training-epsilon", columns="topology")
+    mean, spread = frame["test-accuracy"], frame["test-accuracy-std"]
+    assert (mean["torus"] - mean["ring"] > 2 * spread.max(axis=1)).all()
+    assert (mean.iloc[-1] - mean.iloc[0] > 4 * spread.max()).all()
 
 
 def assert_same_table(printed, shown, **tolerance):
