@@ -52,6 +52,15 @@ def test_small_features_get_a_warning_and_the_same_settings(scale, caplog):
     assert ("multiply them by 16" in caplog.text) == (scale < 1)
 
 
+@pytest.mark.parametrize("described", [0, 5])
+def test_nodes_without_features_do_not_hide_small_ones(described, caplog):
+    features = PARTS.graph.x.toarray() * 0.12
+    features[described:] = 0
+    parts = replace(PARTS, graph=replace(PARTS.graph, x=csr_array(features)))
+    dfl.simulate("path", *peers_of(parts, "gcn"), rounds=1)
+    assert ("multiply them by 32," in caplog.text) == bool(described)
+
+
 @pytest.mark.long
 def test_the_warnings_remedy_works_for_features_that_sum_to_one(caplog):
     network = nx.planted_partition_graph(6, 40, 0.08, 0.004, seed=3)

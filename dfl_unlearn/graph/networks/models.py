@@ -273,12 +273,16 @@ class GraphModel(ModelOnGraph):
 
     def warn_of_small_features(self) -> None:
         """Warn if the default learning rate is too low for the nodes' features."""
-        norm = float(np.sqrt(np.median(self.graph.x.power(2).sum(axis=1))))
-        if 0 < norm < _SMALL_NORM and not self.convex:
+        norms = np.sqrt(self.graph.x.power(2).sum(axis=1))
+        if self.convex or not norms.any():
+            return
+        norm = float(np.median(norms[norms > 0]))
+        if norm < _SMALL_NORM:
             # A higher rate is no remedy: it is unstable on some non-IID partitions.
             logging.getLogger(__name__).warning(
                 "node features have a median norm of only %.2g, so default training "
-                "may learn little; multiply them by %d",
+                "may learn little; multiply them by %d, a factor that guarantees "
+                "treat as public",
                 norm,
                 2 ** round(np.log2(_USUAL_NORM / norm)),
             )
