@@ -139,7 +139,12 @@ def public(done, folder, name):
 def test_two_worlds_look_alike_up_to_the_claim(name, backbone, what, at, tmp_path):
     here = load_graph("karate")
     assert here.train[GONE]
-    there = other_world(here, what, 1e8 if name not in NOISED else 3.0)
+    size = 3.0 if name in NOISED else 1e8
+    if (name, backbone, at) == ("graph-editor", "gcn", 1):
+        # The first request refits the head with the node still in it. At 1e8, the
+        # rounding error of H'H exceeds the penalty, so the method may refuse.
+        size = 1e4
+    there = other_world(here, what, size)
     steps = [(like(name), ForgetRequest.graph(nodes=[GONE])), (name, asked(name, 1))]
     worlds = []
     for place, graph in enumerate((here, there)):

@@ -218,5 +218,5 @@ def test_the_recipe_runs_with_a_small_model_in_place_of_the_hub(monkeypatch, cap
     examples = Path(__file__).parents[2] / "examples"
     runpy.run_path(str(examples / "pretrained_questions_and_answers.py"))
     table = capsys.readouterr().out
-    assert "at-peer.lune" in table
+    assert "\n  lune  " in table
     assert "forgotten facts at others" in table

@@ -93,15 +93,14 @@ def test_a_sensitivity_that_is_too_small_is_refuted_by_the_shift(run, monkeypatc
 
 @pytest.mark.slow
 def test_steps_on_forgotten_rows_in_place_of_kept_ones_are_refuted(run, monkeypatch):
-    right = local_then_gossip_variant.local_task
+    right = local_then_gossip_variant.run_local_method
 
-    def leaking(*given, **named):
-        task = right(*given, **named)
+    def leaking(method, task, rng):
         inputs, labels = task.retain.inputs.clone(), task.retain.labels.clone()
         inputs[:2], labels[:2] = task.forget.inputs, task.forget.labels
-        return replace(task, retain=TensorBatch(inputs, labels))
+        return right(method, replace(task, retain=TensorBatch(inputs, labels)), rng)
 
-    monkeypatch.setattr(local_then_gossip_variant, "local_task", leaking)
+    monkeypatch.setattr(local_then_gossip_variant, "run_local_method", leaking)
     found = audit(run, replace(METHOD, rewind=0.75), noise_check=False)
     assert found.verdict == "refuted"
     assert found.shift_measured > 2 * found.claim.sensitivity
