@@ -286,8 +286,11 @@ def write_fixed(settings: Settings, folder: Path, sweeps: Path) -> None:
     frame = pd.concat(results(settings, sweeps), ignore_index=True)
     frame.to_csv(folder / f"{NAME}.csv", index=False, float_format="%.4g")
     write_file(folder / f"{NAME}_summary.md", summary(frame, settings).encode())
+    figure = folder / f"{NAME}.png"
     if tuned_panels := list(panels(frame)):
-        cost_figure(tuned_panels, "page").save(folder / f"{NAME}.png")
+        cost_figure(tuned_panels, "page").save(figure)
+    else:
+        figure.unlink(missing_ok=True)  # an earlier run's would not show these tables
     print(summary(frame, settings))
 
 

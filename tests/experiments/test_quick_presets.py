@@ -100,8 +100,10 @@ def test_an_override_is_checked(tmp_path, monkeypatch):
 def test_a_benchmark_of_defaults_alone_has_tables_and_no_figure(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(SCRIPTS))
+    folder = tmp_path / "runs" / "unlearning_benchmark"
+    folder.mkdir(parents=True)
+    (folder / "unlearning_benchmark.png").write_bytes(b"the figure of an earlier run")
     changes = ["budgets=[]", "memorized_rows=0"]
     import_module("unlearning_benchmark").main(["--preset", "quick", *changes])
-    folder = tmp_path / "runs" / "unlearning_benchmark"
     assert "`fine-tune`" in (folder / "unlearning_benchmark_summary.md").read_text()
     assert not list(folder.glob("*.png"))
