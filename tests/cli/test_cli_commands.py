@@ -14,6 +14,8 @@ from browser import launched, opened
 from dfl_unlearn import cli
 from dfl_unlearn.reporting.html.text_formatting import certificate_status_badge
 
+DOCS = Path(__file__).parents[2] / "docs"
+
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
@@ -67,6 +69,12 @@ def test_the_demo_tells_one_story_in_50_lines_of_80_columns(
         "fine-tune": "no certificate",
         "retrain": "exact",
     }
+    # If these differ, docs/demo.png must be redrawn too.
+    guide = (DOCS / "first-steps.md").read_text()
+    rows = re.findall(r"(?m)^\| `(\S+)` .* ([\d.]+) % \| ([\d.]+) % \|$", guide)
+    for column, printed in enumerate((trigger, test), 1):
+        documented = {row[0]: float(row[column]) for row in rows}
+        assert documented == pytest.approx(printed, abs=0.15)
     trigger, _, guarantee = demo_columns(exact)
     assert (trigger["one-shot-newton"], guarantee["one-shot-newton"]) == (0, "exact")
     for words in ("ANOTHER MODEL", "is bitwise equal to", "leaves out the sums"):
@@ -127,9 +135,7 @@ def test_the_network_is_on_the_first_screen_of_the_demo_s_report(finished):
 
 @pytest.mark.long
 def test_the_readme_s_picture_is_drawn_from_the_demo_s_run(finished):
-    script = runpy.run_path(
-        str(Path(__file__).parents[2] / "docs/_site/demo_figure.py")
-    )
+    script = runpy.run_path(str(DOCS / "_site/demo_figure.py"))
     _, figure = script["demo_figures"](finished / "demo")
     means = dict(figure.frame().groupby("panel").value.mean().round(2))
     assert means.pop("before") > means.pop("fine-tune") > 0.4
