@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+import torch
 
 import dfl_unlearn
 from tests.test_docs import blocks, table_rows
@@ -350,6 +351,21 @@ def test_the_example_prints_the_output_below_it(capsys, tmp_path, monkeypatch):
     # Another processor may round differently, and take another step of the solver.
     assert_same_table(scores, shown_scores, rel=0.005, abs=0.05)
     assert_same_table(costs, shown_costs, rel=0.1)
+
+
+@pytest.mark.long
+def test_the_own_model_repeats_its_output_and_takes_the_stated_time(capsys):
+    _, code, *_ = blocks(README, "python").values()
+    outputs = []
+    for seed in (1, 2):  # each new interpreter starts with another global seed
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(seed)
+            exec(code, {"dfl": dfl_unlearn})
+        outputs.append(capsys.readouterr().out)
+    assert outputs[0] == outputs[1]
+    ratio = float(re.search(r"(\S+) times the simulated time", outputs[0])[1])
+    stated = re.search(r"Pazzi's request takes (\d+) %", README.read_text())[1]
+    assert 100 * ratio == pytest.approx(int(stated))
 
 
 @pytest.mark.slow
