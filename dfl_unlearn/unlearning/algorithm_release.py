@@ -14,6 +14,7 @@ from dfl_unlearn._core.settings_serialization import RELEASE
 VERSION_0_3 = 4
 VERSION_0_4 = 5
 VERSION_0_5 = 6
+VERSION_0_6 = 7
 
 _ACTIVE: ContextVar[int] = ContextVar("release of the algorithms", default=RELEASE)
 
