@@ -13,7 +13,6 @@ References:
 import html
 import json
 import math
-import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Literal, get_args
@@ -38,6 +37,9 @@ from dfl_unlearn.accounting.ledger.entries import (
 )
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism, check_scale
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_to_epsilon
+from dfl_unlearn.accounting.references import EMPTY_POSITIONS as EMPTY_POSITIONS
+from dfl_unlearn.accounting.references import NEVER_HAD as NEVER_HAD
+from dfl_unlearn.accounting.references import UnstatedReference, reference_in_notes
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
 
 __all__ = ["Assumption", "Certificate", "Status", "certify", "status_from_assumptions"]
@@ -49,14 +51,18 @@ Accountant = Literal["exact_gaussian", "rdp", "none"]
 CLAIMED: tuple[Status, ...] = ("exact", "certified", "certified_conditional")
 """Statuses that carry an (epsilon, delta) guarantee."""
 
-ADAPTIVE = (
-    "request may depend on released models: the guarantee covers requests fixed in "
-    "advance only"
-)
+_ADAPTIVE_NAME = "request may depend on released models"
+ADAPTIVE = f"{_ADAPTIVE_NAME}: the guarantee covers requests fixed in advance only"
 PRIVATE_BEFORE = "releases before an adaptive request"
 """Name of the assumption that extends a guarantee to adaptive requests."""
 KEPT_STATE = "pre-request state is kept at peers"
 WEAK = "weak: ε > 10"
+VACUOUS_ABOVE = 50
+"""Above this epsilon, an event of probability e^-50 < 10^-21 may become certain."""
+VACUOUS = (
+    f"vacuous: ε > {VACUOUS_ABOVE} bounds nothing, since it allows a test that detects "
+    "the forget set almost without error"
+)
 SEES: dict[Scope, str] = {
     "release": "observers who see only one peer's final model",
     "joint": "observers who see only the peers' final models",
@@ -86,10 +92,7 @@ _PARTITION = (
     "the partition and the held-out test set, which may depend on forgotten labels: "
     "the guarantee compares the peers' training sets as they were partitioned"
 )
-NEVER_HAD = "a run that never had the forget set"
-EMPTY_POSITIONS = "retraining without the forget set, reusing the first run's batches"
-"""The reference of training that keeps the batches and steps of the stored samples."""
-_REFERENCE = re.compile(r"(?:the reference is|compares with) (.+?)(?:;|, not |$)")
+_FORMAT = 3
 
 
 def certificate_limitations(
@@ -141,6 +144,17 @@ def status_from_assumptions(
     return "exact" if exact else "certified"
 
 
+def limits_status(assumption: Assumption) -> bool:
+    """Return whether an assumption keeps a status below ``certified``."""
+    return assumption.state != "held" or assumption.source in ("estimated", "assumed")
+
+
+def epsilon_notes(epsilon: float | None) -> tuple[str, ...]:
+    """Return the notes on an epsilon that is weak, or too large to bound anything."""
+    limits = {WEAK: 10, VACUOUS: VACUOUS_ABOVE}
+    return tuple(note for note, limit in limits.items() if (epsilon or 0) > limit)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Certificate:
     """The unlearning guarantee of a released outcome, built by ``certify``.
@@ -182,7 +196,11 @@ class Certificate:
         pending_peers: Peers that have not applied the correction yet.
         exposure: Information that was seen before the request or is still stored.
         covers: Parameter groups that the guarantee covers.
-        notes: Additional remarks; one may state the ``reference``.
+        notes: Additional remarks. They do not affect a stated guarantee.
+        reference: What the outcome is indistinguishable from, in words. If it is not
+            given, it is taken from a note that begins with "the reference is", up to
+            the first ";" or ", not". Without such a note, the certificate claims a run
+            that never had the forget set.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig
@@ -219,12 +237,13 @@ class Certificate:
     exposure: tuple[str, ...] = ()
     covers: tuple[str, ...] = ("all",)
     notes: tuple[str, ...] = ()
+    reference: str = ""
 
     def __post_init__(self) -> None:
         """Reject a certificate that states more than its assumptions support."""
         for name, allowed in _CHOICES.items():
             validate.one_of(allowed, **{name: getattr(self, name)})
-        validate.of_type(str, method=self.method)
+        validate.of_type(str, method=self.method, reference=self.reference)
         validate.of_type(bool, order_at_edge=self.order_at_edge)
         validate.identifier(request_id=self.request_id)
         if self.group_size is not None:
@@ -236,6 +255,9 @@ class Certificate:
             observer_peers(observer)
         for text in (*self.reasons, *self.exposure, *self.covers, *self.notes):
             validate.of_type(str, text=text)
+        if not self.reference or isinstance(self.reference, UnstatedReference):
+            unstated = UnstatedReference(reference_in_notes(self.notes))
+            object.__setattr__(self, "reference", unstated)
         for value in (self.sensitivity, self.noise_std, *self.rdp_orders, *self.rdp):
             check_scale(value=value)
         for assumption in self.assumptions:
@@ -325,18 +347,24 @@ class Certificate:
         return everyone if self.covers_before else SEES[self.scope]
 
     @property
-    def reference(self) -> str:
-        """What the outcome is indistinguishable from.
+    def conditions(self) -> dict[str, Assumption | None]:
+        """Each of the ``reasons``, with the assumption that it concerns, if any."""
+        by_reason = {_reason(each): each for each in self.assumptions}
+        return {reason: by_reason.get(reason) for reason in self.reasons}
 
-        A protocol states it in a note that begins with "the reference is", up to the
-        first ";" or ", not". The default is a run that never had the forget set.
-        """
-        for note in self.notes:
-            if stated := _REFERENCE.match(note):
-                return stated[1]
-        # Retraining in released versions has only this remark.
-        empty = any("in the batches stay empty" in note for note in self.notes)
-        return EMPTY_POSITIONS if empty else NEVER_HAD
+    @property
+    def condition_names(self) -> tuple[str, ...]:
+        """The ``reasons`` in a few words each."""
+        short = {ADAPTIVE: _ADAPTIVE_NAME}
+        return tuple(
+            assumption.name if assumption else short.get(reason, reason)
+            for reason, assumption in self.conditions.items()
+        )
+
+    @property
+    def is_vacuous(self) -> bool:
+        """Whether it states an epsilon that is too large to bound anything."""
+        return (self.epsilon or 0) > VACUOUS_ABOVE
 
     @property
     def covers_before(self) -> bool:
@@ -377,7 +405,9 @@ class Certificate:
 
     def to_json(self) -> str:
         """Return the fields and ``format`` as one JSON object."""
-        return json.dumps({"format": 2, **asdict(self)}, indent=2, allow_nan=False)
+        return json.dumps(
+            {"format": _FORMAT, **asdict(self)}, indent=2, allow_nan=False
+        )
 
     @classmethod
     def from_json(cls, text: str) -> "Certificate":
@@ -388,7 +418,8 @@ class Certificate:
 
         Returns:
             The certificate. Measured values in format 1 are dropped; use
-            ``Evidence.in_certificate`` to read them.
+            ``Evidence.in_certificate`` to read them. Formats 1 and 2 have the
+            reference in their notes.
 
         Raises:
             StoreCorruptError: If a field is missing, unknown or not allowed.
@@ -397,7 +428,7 @@ class Certificate:
             return cls(**_read_fields(text))
         except SENSELESS as error:
             raise StoreCorruptError(
-                "certificate.json: must be a certificate of format 1 or 2, got: "
+                "certificate.json: must be a certificate of format 1 to 3, got: "
                 f"{validate.strip_control_chars(str(error))[:200]}; restore it from a "
                 "copy"
             ) from error
@@ -443,6 +474,8 @@ class Certificate:
             f"{self.accountant}",
             f"  noise: {noise}   numerics: {_NUMERICS[self.numerics]}",
         ]
+        if self.status not in CLAIMED:  # otherwise the summary names it
+            lines.append(f"  nominal reference: {self.reference}")
         if self.covers != ("all",):
             lines.append(f"  covers parameters: {', '.join(self.covers)}")
         if self.pending_peers:
@@ -496,6 +529,7 @@ def certify(
     exposure: Sequence[str] = (),
     covers: Sequence[str] = ("all",),
     notes: Sequence[str] = (),
+    reference: str = "",
     adaptive: bool = False,
     kept_state: bool = False,
     exact: bool = False,
@@ -521,33 +555,30 @@ def certify(
         pending_peers: Peers that have not applied the correction yet.
         exposure: Information that was seen before the request or is still stored.
         covers: Parameter groups that the guarantee covers.
-        notes: Additional remarks; see ``Certificate.reference``.
+        notes: Additional remarks.
+        reference: What the outcome is indistinguishable from, in words; see
+            ``Certificate`` for the default.
         adaptive: Whether the request was chosen after seeing released models.
         kept_state: Whether peers retain pre-request state after the outcome is applied.
         exact: Whether the outcome equals retraining.
         noise_mode: Source of the noise; secure noise is on a grid.
 
     Returns:
-        The certificate, with a note if epsilon exceeds 10. For a measured assumption it
-        records only whether it held; see ``accounting.certificate_evidence`` for the
-        values.
+        The certificate, with a note if epsilon exceeds 10 and another above 50. For a
+        measured assumption it records only whether it held; see
+        ``accounting.certificate_evidence`` for the values.
     """
     assumptions = [without_measured_value(each) for each in assumptions]
     status = status_from_assumptions(
         assumptions, adaptive=adaptive, kept_state=kept_state, exact=exact
     )
-    reasons = [
-        f"{a.name}: {a.state if a.state != 'held' else a.source}"
-        for a in assumptions
-        if a.state != "held" or a.source in ("estimated", "assumed")
-    ]
+    reasons = [_reason(each) for each in assumptions if limits_status(each)]
     reasons += [ADAPTIVE] if adaptive else []
     reasons += [KEPT_STATE] if kept_state else []
     if pending_peers:
         reasons.append(f"{len(pending_peers)} peers are not corrected yet")
         status = "pending" if status in CLAIMED else status
     claimed = status in CLAIMED
-    weak = [WEAK] if epsilon is not None and epsilon > 10 else []
     return Certificate(
         status=status,
         method=method,
@@ -575,19 +606,19 @@ def certify(
         pending_peers=tuple(pending_peers),
         exposure=tuple(exposure),
         covers=tuple(covers),
-        notes=(*notes, *weak),
+        notes=tuple(dict.fromkeys((*notes, *epsilon_notes(epsilon)))),
+        reference=reference,
     )
 
 
 def with_condition(certificate: Certificate, assumed: Assumption) -> Certificate:
     """Return a certificate that also depends on something assumed."""
     claimed = certificate.status in CLAIMED
-    reason = assumed.source if assumed.state == "held" else assumed.state
     return replace(
         certificate,
         status="certified_conditional" if claimed else certificate.status,
         assumptions=(*certificate.assumptions, assumed),
-        reasons=(*certificate.reasons, f"{assumed.name}: {reason}"),
+        reasons=(*certificate.reasons, _reason(assumed)),
     )
 
 
@@ -603,7 +634,7 @@ def downgrade(certificate: Certificate, violated: Assumption) -> Certificate:
         nominal_epsilon=certificate.epsilon,
         nominal_delta=certificate.delta,
         assumptions=(*certificate.assumptions, violated),
-        reasons=(*certificate.reasons, f"{violated.name}: violated"),
+        reasons=(*certificate.reasons, _reason(violated)),
     )
 
 
@@ -662,18 +693,28 @@ _RANK: dict[str, int] = {
 }
 
 
+def _reason(assumption: Assumption) -> str:
+    """Return the entry of ``reasons`` for an assumption that limits the status."""
+    held = assumption.state == "held"
+    return f"{assumption.name}: {assumption.source if held else assumption.state}"
+
+
 def _read_fields(text: str) -> dict[str, Any]:
     record = from_json(text)
     version = record.pop("format")
     names = {field.name for field in fields(Certificate)}
-    if version not in (1, 2) or set(record) != names:
+    if version in (1, 2):
+        record.setdefault("reference", reference_in_notes(record["notes"]))
+    if version not in (1, 2, _FORMAT) or set(record) != names:
         raise InvalidArgumentError(
-            f"format must be 1 or 2 with exactly its fields, got format {version!r} "
+            f"format must be 1 to 3 with exactly its fields, got format {version!r} "
             f"and a difference in {sorted(set(record) ^ names)}"
         )
     record["assumptions"] = [Assumption(**given) for given in record["assumptions"]]
     if version == 1:
         record = strip_measured_values(record)
+    if not record["reference"]:
+        raise InvalidArgumentError("reference must be stated, got none")
     return {
         name: tuple(value) if isinstance(value, list) else value
         for name, value in record.items()

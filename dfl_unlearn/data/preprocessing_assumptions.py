@@ -171,6 +171,19 @@ def statistics_cover_forgotten_rows(data: PeerData) -> bool:
     return any(each.source == "assumed" for each in assumptions)
 
 
+def enters_statistics(data: PeerData, request: ForgetRequest) -> bool:
+    """Return whether the statistics were estimated from rows that a request forgets.
+
+    This holds even if the other rows give the same ones, such as no scaling at all.
+    """
+    table = data.preprocessing
+    if table is None or table.source != "test":
+        return table is not None and table.source == "train"
+    marked, gone = data.with_tests_forgotten(request.test_items), request.mask(data)
+    copies = _copies_among_tests(marked, gone, len(data.store))
+    return bool((_forgotten_tests(marked, gone) | copies).any())
+
+
 def preprocessing_assumptions(
     data: PeerData, gone: NDArray[np.bool_], initial_rows: int
 ) -> tuple[Assumption, ...]:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.run_events import RunEvent
@@ -37,6 +38,8 @@ class SamplePrivacy(NamedTuple):
         if math.isinf(self.epsilon):
             return "ε = inf (no privacy, since samples were read without noise)"
         text = f"ε = {format_epsilon(self.epsilon)}, δ = {self.delta:g}"
+        if self.epsilon > VACUOUS_ABOVE:
+            text += ", which bounds nothing"
         return f"{text} ({self.caveat})" if self.caveat else text
 
 

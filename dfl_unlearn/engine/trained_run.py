@@ -116,6 +116,8 @@ class CarriedOut:
         attempt: Key of the attempt that applied the request, or "" if it had none.
         certificate: Its certificate as issued; see ``TrainedRun.certificates``.
         departed: Peers that had left under faults, and that it does not cover.
+        lasting: Names of what its forget set may have set for all peers, and a later
+            retraining keeps, such as the default training settings.
     """
 
     request_id: str
@@ -125,6 +127,7 @@ class CarriedOut:
     attempt: str = ""
     certificate: Certificate | None = field(default=None, compare=False, repr=False)
     departed: tuple[int, ...] = ()
+    lasting: tuple[str, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -229,7 +229,8 @@ class JointRefitVariant(GraphVariant):
             method=self.protocol.label,
             assumptions=(_EXACT, *run.conditions(request, steps=False)),
             reference="the least-squares fit on the remaining graph with the same "
-            "later rounds, not the run's training",
+            "later rounds",
+            notes=("the run's own training is not the reference",),
         )
         return peers.outcome(certificate=certificate, notes=(_SUMS,))
 

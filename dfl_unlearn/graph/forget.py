@@ -16,6 +16,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.progress import phase
 from dfl_unlearn.accounting.certificate import CLAIMED, Assumption
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.accounting.references import NEVER_HAD, OWN_RECIPE
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.data.graph_requests import index_warning, with_node_indices
@@ -422,6 +423,7 @@ def _retrain(
                 source="proven",
                 note="restarted from data-independent initial parameters",
             ),
+            reference=NEVER_HAD if method.recipe is None else OWN_RECIPE,
         ),
         cost=Cost(
             sample_gradients=passes * task.retain_size,

@@ -93,6 +93,7 @@ from dfl_unlearn.unlearning.protocol_memory import protocol_memory
 from dfl_unlearn.unlearning.recovery_curve import RecoveryRecorder
 from dfl_unlearn.unlearning.release_descent import check_released
 from dfl_unlearn.unlearning.request_screening import Screening, add_screening_advice
+from dfl_unlearn.unlearning.requests.forget_set_reach import shared_conditions
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import (
     drop_stale_optimizer_state,
 )
@@ -104,13 +105,14 @@ from dfl_unlearn.unlearning.requests.requester_departure import (
     check_reference_peers,
     drop_departed_peers,
     restrict_to_remaining_peers,
+    with_departures_in_reference,
     without_departing_peer,
 )
 from dfl_unlearn.unlearning.requests.residual_influence import (
     mark_still_influenced_peers,
 )
 from dfl_unlearn.unlearning.requests.table_statistics import (
-    default_settings_assumptions,
+    DEFAULT_SETTINGS,
     with_requester,
     with_statistics_for,
 )
@@ -505,7 +507,7 @@ class _UnlearningAttempt:
         """Add pending and departed peers, communication cost and common notes."""
         run, request = self.run, self.request
         outcome = drop_departed_peers(mark_still_influenced_peers(outcome))
-        outcome = restrict_to_remaining_peers(outcome)
+        outcome = with_departures_in_reference(restrict_to_remaining_peers(outcome))
         cost = add_communication_cost(
             outcome.cost, outcome.messages, run, announcer(run, request)
         )
@@ -517,10 +519,6 @@ class _UnlearningAttempt:
         notes = (*outcome.notes, *incomplete_cost_notes(cost, outcome.topology))
         if outcome.rescaled:
             notes = (*notes, _REFITTED)
-            for assumed in default_settings_assumptions(
-                run, outcome.data.without(request)
-            ):
-                certificate = certificate and with_condition(certificate, assumed)
         outcome = replace(outcome, certificate=certificate, cost=cost, notes=notes)
         return with_pairwise_exposure(outcome)
 
@@ -611,6 +609,9 @@ def _add_common_certificate_notes(
     captured = run.model.loss_condition
     if captured is not None and captured not in certificate.assumptions:
         certificate = with_condition(certificate, captured)
+    is_table = run.data.preprocessing is not None
+    if is_table and DEFAULT_SETTINGS in shared_conditions(run, request):
+        certificate = with_condition(certificate, DEFAULT_SETTINGS)
     listed = (each.name for each in certificate.assumptions)
     if run.config.faults.unreliable and INDEPENDENT_FAULTS.name not in listed:
         assumptions = (*certificate.assumptions, INDEPENDENT_FAULTS)

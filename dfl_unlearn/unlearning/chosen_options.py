@@ -15,6 +15,7 @@ from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_3,
     VERSION_0_4,
     VERSION_0_5,
+    VERSION_0_6,
     active_release,
 )
 from dfl_unlearn.unlearning.support import optional_method
@@ -23,6 +24,7 @@ P = TypeVar("P")
 
 AGAINST_ARCS = "against_arcs"
 NO_AUGMENTATION = "no_augmentation"
+OTHER_FAULTS = "other_faults"
 _FIRST_RELEASE = 1
 _LAST_RELEASE = {
     "no_ball": _FIRST_RELEASE,
@@ -44,6 +46,7 @@ _LAST_RELEASE = {
     "long_steps": VERSION_0_5,
     "undivided_batch": VERSION_0_5,
     "short_for_many_classes": VERSION_0_5,
+    OTHER_FAULTS: VERSION_0_6,
 }
 """The last release that took each of the ``earlier_steps``."""
 

@@ -411,9 +411,7 @@ class ProtocolContext:
             delta=delta,
             assumptions=(bound, *run.conditions(request)),
             exposure=("messages before the release are not covered",),
-            notes=(
-                f"the reference is {reference}, with the same noise and later steps",
-            ),
+            reference=f"{reference}, with the same noise and later steps",
         )
 
     def release(

@@ -20,7 +20,7 @@ from dfl_unlearn._core.key_value_format import (
     non_default_settings,
 )
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
@@ -60,6 +60,7 @@ from dfl_unlearn.unlearning.declared_reads import holds_unreleased_state, source
 from dfl_unlearn.unlearning.forgetting_scores import ForgettingScores
 from dfl_unlearn.unlearning.recovery_curve import RecoveryCurve
 from dfl_unlearn.unlearning.requests.delivery_progress import RequestProgress, Residual
+from dfl_unlearn.unlearning.requests.forget_set_reach import shared_conditions
 from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     LocalOutcome,
@@ -397,6 +398,7 @@ class Outcome:
     def carried_out(self) -> CarriedOut:
         """The entry for this request in the new run's request history."""
         data, gone = self.run.data, self.request.mask(self.run.data)
+        lasting = shared_conditions(self.run, self.request, retrained=True)
         return CarriedOut(
             request_id=self.request.request_id,
             round=self.run.state.round,
@@ -404,6 +406,7 @@ class Outcome:
             pending={i: self.residual_influence[i][0] for i in self.pending},
             attempt=self.attempt,
             departed=self.departed,
+            lasting=tuple(each.name for each in lasting),
             certificate=self.certificate,
         )
 
@@ -556,8 +559,10 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
         "certificate": format_certificate_status(certificate),
     }
     if certificate is not None and certificate.status == "certified_conditional":
-        conditions = (reason.partition(": ")[0] for reason in certificate.reasons)
-        facts["certificate"] += f"; conditional on: {', '.join(conditions)}"
+        conditions = ", ".join(certificate.condition_names)
+        facts["certificate"] += f"; conditional on: {conditions}"
+    if certificate is not None and certificate.is_vacuous:
+        facts["certificate"] += f"; {VACUOUS}"
     if outcome.chosen:
         facts["protocol"] += f" (chosen: {format_settings_line(outcome.chosen)})"
     if (before := run.privacy) is not None:

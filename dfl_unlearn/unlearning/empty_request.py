@@ -40,6 +40,7 @@ def empty_request_outcome(
             ),
         ),
         observers=(),
+        reference="the same run, since nothing is forgotten",
     )
     given = reference if isinstance(reference, TrainedRun) else None
     return Outcome(
@@ -79,7 +80,7 @@ def held_out_outcome(
         scope="joint",
         assumptions=(untrained, *run.conditions(request, steps=False), *defaults),
         observers=("public",),
-        notes=("the reference is the same run without these test samples",),
+        reference="the same run without these test samples",
     )
     unchanged = empty_request_outcome(run, protocol, "none", False)
     return replace(

@@ -140,7 +140,8 @@ def add_screening_advice(outcome: "Outcome") -> "Outcome":
     """Add a note if the default screening would have rejected an unscreened request.
 
     Only the fraction of samples is checked, which is free. A request for an entire peer
-    gets no note, since it always asks for all samples. Neither do one or two samples.
+    gets no note, since it always asks for all samples. Neither do one or two samples,
+    or an outcome that changes no model.
 
     Returns:
         The outcome, with the note if one applies.
@@ -148,6 +149,8 @@ def add_screening_advice(outcome: "Outcome") -> "Outcome":
     excess = Screening().describe_excess(outcome.run, outcome.request)
     is_small = outcome.request.size(outcome.run.data) <= 2
     if not excess or is_small or outcome.request.kind == "peer":
+        return outcome
+    if outcome.state.params.equal(outcome.run.state.params) and not outcome.personal:
         return outcome
     note = f"this request is large, which may cost accuracy: {excess}"
     return replace(outcome, notes=(*outcome.notes, note))

@@ -267,7 +267,7 @@ def test_json_gives_back_an_equal_certificate(given):
     record = json.loads(given.to_json())
     names = [field.name for field in dataclasses.fields(Certificate)]
     assert list(record) == ["format", *names]
-    assert record["format"] == 2
+    assert record["format"] == 3
     assert Certificate.from_json(given.to_json()) == given
 
 
@@ -294,6 +294,7 @@ def test_what_was_measured_is_no_part_of_a_certificate():
 def test_a_certificate_of_format_1_is_read_without_its_measured_numbers():
     given = certificate(notes=("compares with the exact minimizer",))
     record = json.loads(given.to_json()) | {"format": 1}
+    del record["reference"]
     told = "bound before the correction, on which nothing rests: gmax = 0.94"
     record["notes"].append(told)
     record["assumptions"].append(
@@ -307,7 +308,7 @@ def test_a_certificate_of_format_1_is_read_without_its_measured_numbers():
     )
     text = json.dumps(record)
     read = Certificate.from_json(text)
-    assert read.notes == given.notes
+    assert (read.notes, read.reference) == (given.notes, "the exact minimizer")
     assert (read.assumptions[-1].value, read.assumptions[-1].note) == (
         "held",
         "at most the cap",
@@ -322,7 +323,9 @@ def test_a_certificate_of_format_1_is_read_without_its_measured_numbers():
     [
         lambda r: r.pop("scope"),
         lambda r: r.update(extra=1),
-        lambda r: r.update(format=3),
+        lambda r: r.update(format=4),
+        lambda r: r.pop("reference"),
+        lambda r: r.update(reference=""),
         lambda r: r.pop("format"),
         lambda r: r.update(status="approved"),
         lambda r: r.update(noise_std=0.01),

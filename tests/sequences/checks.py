@@ -1,21 +1,26 @@
 """What has to hold after the last event of a sequence, for every request in it."""
 
 import math
+import re
 from collections import Counter
+from dataclasses import replace
 
 import numpy as np
 from sequences.events import RESTORE, Request
 from sequences.settings import ROWS, dataset_like, samples
-from sequences.table import covered_test_rows
+from sequences.table import covered_test_rows, forgotten_test_rows
 from sequences.worlds import ONE_PEER, World
 
 from dfl_unlearn import ForgetRequest, pairwise_epsilon, simulate
-from dfl_unlearn.accounting.certificate import CLAIMED, EMPTY_POSITIONS, NEVER_HAD
+from dfl_unlearn.accounting.certificate import CLAIMED, NEVER_HAD
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.simulation.simulator import retrain
+from dfl_unlearn.simulation.training_cache.retrained_references import retrain_without
+from dfl_unlearn.unlearning.storage.erasure_receipt import receipt_text
 
 VIEWS = ("view", "view_joint")
 ROUNDING = 1e-9
+COVERED = re.compile(r"^- (\w+), .*covered by the retraining of (\w+) \(exact\)$", re.M)
 
 
 class Checker:
@@ -46,6 +51,7 @@ class Checker:
         yield from self._private_ledger(sequence, step)
         yield from self._pairwise_bound(step.run)
         ends = [k + 1 for k, each in enumerate(sequence) if isinstance(each, Request)]
+        yield from self._receipt(sequence, ends)
         for end, claim in zip(ends, step.run.certificates, strict=True):
             issuing = self.player.after(sequence[:end])
             if end == len(sequence) and claim != step.outcome.certificate:
@@ -59,10 +65,37 @@ class Checker:
                 yield from self._two_worlds(sequence, world, claim)
                 if end == len(sequence):
                     yield from self._as_issued(step, claim)
+            elif end == len(sequence) and is_exact_but_pending(claim):
+                yield from self._corrected_peers(sequence, world, claim)
             elif RESTORE in sequence[end:]:
                 continue  # the ledger records releases, not what users put in a run
             elif end < len(sequence) and outcome.certificate is not None:
                 yield from self._ledger_of_lowered(sequence, world, outcome)
+
+    def _receipt(self, sequence, ends):
+        """Check each forget set that the receipt calls covered by exact retraining."""
+        run = self.player.after(sequence).run
+        outcomes = [self.player.after(sequence[:end]).outcome for end in ends]
+        ids = [outcome.request.request_id for outcome in outcomes]
+        receipt = receipt_text(run, "run", "today", ()) if len(ends) > 1 else ""
+        for covered, retraining in COVERED.findall(receipt):
+            outcome = outcomes[ids.index(covered)]
+            rows = np.flatnonzero(outcome.request.mask(outcome.run.data)).tolist()
+            world = World((*rows, *forgotten_test_rows(outcome)), covered)
+            claim = run.certificates[ids.index(retraining)]
+            self.counts["claims"] += 1
+            for fault in self._two_worlds(sequence, world, claim):
+                yield f"covered by retraining that is {fault}"
+
+    def _corrected_peers(self, sequence, world, claim):
+        """Check that only the pending peers depend on the forget set."""
+        step, twin = self.player.after(sequence), self.player.after(sequence, world)
+        if twin.run is None or not self._same_training_noise(sequence, world):
+            return
+        self.counts["claims"] += 1
+        corrected = np.setdiff1d(np.arange(len(step.models)), claim.pending_peers)
+        if not step.models[corrected].equal(twin.models[corrected]):
+            yield "a peer that is not pending depends on the forget set"
 
     def _two_worlds(self, sequence, world, claim):
         """Check that the forget set's values change nothing but hidden values."""
@@ -129,6 +162,8 @@ class Checker:
         if reference is not None:
             value = step.releases[0].value if step.releases else outcome.state.params
             members = slice(None) if step.releases else outcome.topology.members
+            if outcome.residual_influence:  # these peers left with their old models
+                members = np.setdiff1d(members, list(outcome.residual_influence))
             distance = float((value - reference.state.params)[members].norm())
             if distance > claim.sensitivity + ROUNDING:
                 yield f"{claim.status}, but far from the reference that it names"
@@ -178,6 +213,11 @@ class Checker:
                 yield "the pairwise bound describes another training"
 
 
+def is_exact_but_pending(claim):
+    pending = claim is not None and claim.status == "pending"
+    return pending and claim.nominal_epsilon == 0 and len(claim.reasons) == 1
+
+
 def named_reference(outcome):
     """Train the reference that a certificate names, if it is a training of the run."""
     claim, run, protocol = outcome.certificate, outcome.run, outcome.protocol
@@ -185,16 +225,21 @@ def named_reference(outcome):
         return None
     if run.config.private is not None and outcome.protocol_name == "retrain":
         return None  # it has noise of its own, as with coupled=False
-    retraining = claim.reference.startswith(("retraining", "a network trained"))
-    if not retraining and claim.reference not in (NEVER_HAD, EMPTY_POSITIONS):
+    if not claim.reference.startswith(("retraining", "a network trained", NEVER_HAD)):
         return None
     if claim.covers_before:
         return None
     data = outcome.data.without(outcome.request)
+    if "without the data of the peers that had left" in claim.reference:
+        left = np.isin(data.owner, list(outcome.residual_influence))
+        data = replace(data, dropped=left | ~data.keep)
+    if outcome.departed:
+        assert "among the remaining peers" in claim.reference
+        return retrain_without(run, data, outcome.departed)
     rebuilt = data.retained.all() and not run.joins and data.preprocessing is None
     if claim.reference != NEVER_HAD or not rebuilt:
         # A certificate says whether a departing peer still relays in its reference.
-        relays = any("then leaves, also in the reference" in x for x in claim.notes)
+        relays = "with the departing peer as a relay" in claim.reference
         return retrain(run if relays else run.replaced(topology=outcome.topology), data)
     *peers, test = samples(data.n)
     kept = [data.keep[data.rows(i)] for i in range(data.n)]

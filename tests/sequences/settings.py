@@ -1,6 +1,6 @@
 """Tiny trainings in which sequences of events begin, and the requests made on them."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
@@ -22,6 +22,7 @@ from dfl_unlearn import (
     ScheduledChurn,
     SimulationConfig,
     Straggler,
+    converging,
     simulate,
     zoo,
 )
@@ -39,6 +40,8 @@ FOUR_FAULTS = (
     Straggler(share=0.3, slowdown=3),
 )
 LEAVING = ScheduledChurn(events=((3, 1, "leave"),))
+# On a ring of four, no message of peer 1 reaches peer 3 in one round.
+UNREACHED = ScheduledChurn(events=((1, 3, "leave"),))
 
 
 @dataclass(frozen=True)
@@ -92,6 +95,16 @@ SETTINGS = {
     # The first request of a sequence concerns peer 1.
     "departed owner": Setting(
         {"local": FULL, "faults": FaultPlan(models=(MessageLoss(p=0.1), LEAVING))}
+    ),
+    "table, four faults": Setting(
+        {"local": FULL, "faults": FaultPlan(models=FOUR_FAULTS)}, table=True
+    ),
+    "table, unreached peer": Setting(
+        {"local": FULL, "faults": FaultPlan(models=(MessageLoss(p=0.1), UNREACHED))},
+        table=True,
+    ),
+    "table, default rate": Setting(
+        {"faults": FaultPlan(models=(MessageLoss(p=0.1),))}, model="linear", table=True
     ),
 }
 
@@ -157,6 +170,12 @@ def trained(name, changed=()):
     record = {} if setting.model == "ridge-head" else {"record": RECORD}
     defaults = {"rounds": 4, "dtype": "float64", "evaluate_every": 0, **record}
     parts = samples(setting.peers, changed)
+    if setting.model == "linear":
+        data = table_data(parts[:-1], changed, regression=True)
+        config = converging(data, "linear", rounds=defaults["rounds"])
+        return simulate(
+            "ring", data, "linear", replace(config, **defaults | setting.config)
+        )
     return simulate(
         "ring" if setting.peers > 1 else "single",
         table_data(parts[:-1], changed)

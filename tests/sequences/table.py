@@ -10,11 +10,15 @@ from dfl_unlearn import ForgetRequest, PeerData
 COLUMNS, HELD_OUT = ["a", "b", "c"], 24
 FIRST_HELD_OUT = 1000
 """A world numbers the held-out rows from here, beyond those of peers that join."""
+ASSUMED_PUBLIC = {
+    "scale of the features: assumed",
+    "default training settings: assumed",
+}
 
 
-def read(table):
-    options = {"peer": "site", "id": "name", "split": "by_id", "num_classes": 3}
-    return PeerData.from_table(table, "label", **options)
+def read(table, num_classes=3):
+    options = {"peer": "site", "id": "name", "split": "by_id"}
+    return PeerData.from_table(table, "label", num_classes=num_classes, **options)
 
 
 @cache
@@ -25,17 +29,23 @@ def names():
     return list(trained), [name for name in pool if name not in trained]
 
 
-def table_data(peers, changed):
-    """Return the peers' samples and held-out rows; ``changed`` ones of these differ."""
+def table_data(peers, changed, *, regression=False):
+    """Return the peers' samples and held-out rows; ``changed`` ones of these differ.
+
+    In a regression, unchanged rows of peer 1 lie far out and halve the default rate.
+    """
     inputs, labels = map(np.concatenate, zip(*peers, strict=True))
     size, tests = len(labels), np.arange(HELD_OUT)
     held_out = np.random.default_rng(2).uniform(-3, 3, size=(HELD_OUT, len(COLUMNS)))
-    held_out[np.isin(FIRST_HELD_OUT + tests, changed)] *= -1
+    differs = np.isin(FIRST_HELD_OUT + tests, changed)
+    held_out[differs] *= -1
+    if regression:
+        held_out[(tests % len(peers) == 1) & ~differs] *= 30
     table = pd.DataFrame(10 * np.r_[inputs, held_out] + 50, columns=COLUMNS)
     table["label"] = np.r_[labels, tests % 3]
     table["site"] = np.r_[np.arange(size) * len(peers) // size, tests % len(peers)]
     table["name"] = names()[0][:size] + names()[1][:HELD_OUT]
-    return read(table)
+    return read(table, 0 if regression else 3)
 
 
 def joining_rows(run, inputs, labels):
@@ -51,10 +61,16 @@ def with_held_out_record(run, request):
 
 def covered_test_rows(outcome):
     """Return the held-out rows that an outcome claims to have forgotten too."""
-    data, request, claim = outcome.run.data, outcome.request, outcome.certificate
-    if data.preprocessing is None or claim is None:
+    claim = outcome.certificate
+    if claim is None or ASSUMED_PUBLIC.intersection(claim.reasons):
         return []
-    if "scale of the features: assumed" in claim.reasons:
+    return forgotten_test_rows(outcome)
+
+
+def forgotten_test_rows(outcome):
+    """Return the held-out rows that belong to the forget set of an outcome."""
+    data, request = outcome.run.data, outcome.request
+    if data.preprocessing is None:
         return []
     tests = np.arange(HELD_OUT)
     covered = np.isin(data.test_owners, request.peers)

@@ -18,13 +18,17 @@ from sequences.worlds import Player, World
 
 from dfl_unlearn.engine import trained_run
 from dfl_unlearn.models.curvature import subsampled_newton
+from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
 from dfl_unlearn.unlearning import apply
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.protocols import fast_retrain
 from dfl_unlearn.unlearning.protocols.rr_du import walk_hyperparameters
 from dfl_unlearn.unlearning.protocols.summed_steps import plan
+from dfl_unlearn.unlearning.requests import residual_influence
+from dfl_unlearn.unlearning.storage import erasure_receipt
 
 SLOW = pytest.mark.slow
+RETRAININGS = ("retrain", "short-retrain", "fast-retrain")
 
 
 @pytest.fixture(autouse=True)
@@ -80,7 +84,7 @@ def test_a_class_is_forgotten_at_a_peer_that_joined(setting, tmp_path):
     others = player.after(("join",), World(changed=(3, 27))).run.data.store.inputs
     assert (inputs != others).any(dim=1).nonzero().flatten().tolist() == [3, 27]
     checker = Checker(player)
-    for family in ("retrain", "short-retrain", "fast-retrain"):
+    for family in RETRAININGS:
         assert checker.check(("join", replace(plain(family), kind="class")))
     assert checker.faults == []
     assert checker.counts["claims"] == 3
@@ -93,6 +97,52 @@ def test_a_world_changes_the_held_out_rows_that_a_request_covers(tmp_path):
     assert sorted(covered) == [FIRST_HELD_OUT + row for row in range(0, 24, 3)]
     twin = player.after((), World(changed=tuple(covered)))
     assert not twin.models.equal(player.after(()).models)
+
+
+def with_a_table_and_faults(setting, place):
+    """Check retraining, alone and after a request whose rows are in the statistics."""
+    checker = Checker(Player(setting, place))
+    for family in RETRAININGS:
+        for kind in ("samples", "peer", "samples of one owner"):
+            checker.check((replace(plain(family), kind=kind),))
+    later = replace(plain("retrain"), kind="samples of one owner")
+    for family in ("retrain", "fine-tune"):
+        for kind in ("samples", "peer"):
+            checker.check((replace(plain(family), kind=kind), later, later))
+    return checker
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("setting", [x for x in SETTINGS if x.startswith("table, ")])
+def test_what_a_table_shares_keeps_guarantees_true_under_faults(setting, tmp_path):
+    checker = with_a_table_and_faults(setting, tmp_path)
+    assert checker.faults == []
+    assert checker.counts["claims"] >= 10
+
+
+@pytest.mark.long
+def test_statistics_at_a_peer_that_no_message_reached_are_found(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        residual_influence,
+        "reached_by_messages_alone",
+        lambda run, request: light_cone_peer_mask(run, request.peers),
+    )
+    checker = Checker(Player("table, unreached peer", tmp_path))
+    checker.check((replace(plain("retrain"), kind="peer"),))
+    assert [fault for fault, _ in checker.faults] == [
+        "exact, but the models depend on the forget set"
+    ]
+
+
+@pytest.mark.long
+def test_a_receipt_that_ignores_the_default_rate_is_found(tmp_path, monkeypatch):
+    monkeypatch.setattr(erasure_receipt, "kept_by_retraining", lambda run, past: ())
+    checker = Checker(Player("table, default rate", tmp_path))
+    later = replace(plain("retrain"), kind="samples of one owner")
+    checker.check((replace(plain("retrain"), kind="peer"), later))
+    assert [fault for fault, _ in checker.faults] == [
+        "covered by retraining that is exact, but the models depend on the forget set"
+    ]
 
 
 def took_laps(outcome):

@@ -217,6 +217,13 @@ class _ChainState:
     mass: NDArray[np.float64] | None
 
 
+@dataclass(frozen=True)
+class RngWithFaultsOf(RngTree):
+    """Random streams of their own, for training under the ``faults`` of other ones."""
+
+    faults: RngTree
+
+
 class FaultRealization:
     """The realization of a fault plan on a topology schedule.
 
@@ -238,7 +245,7 @@ class FaultRealization:
         plan.check(schedule.n)
         self.plan, self.schedule, self.n = plan, schedule, schedule.n
         self.since = since
-        self._rng = rng
+        self._rng = rng.faults if isinstance(rng, RngWithFaultsOf) else rng
         self._numbered = _fault_models_by_type(plan)
         self._arcs: Arcs | None = None
         self._marks: dict[int, _ChainState] = {}

@@ -17,6 +17,7 @@ from typing import ClassVar, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Assumption
+from dfl_unlearn.accounting.references import NEVER_HAD
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.graph.data import GraphData
@@ -122,6 +123,7 @@ class GraphEditor:
                     source="proven",
                     note="the normal equations are built from the retain set alone",
                 ),
+                reference=NEVER_HAD,
             ),
             cost=Cost(
                 solver_iterations=1,

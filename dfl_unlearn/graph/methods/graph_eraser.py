@@ -119,6 +119,8 @@ class GraphEraser:
                         source="assumed",
                         note="treated as public: it was computed with the forget set",
                     ),
+                    reference="GraphEraser's training by its own recipe on the "
+                    "remaining graph, with the original shards",
                 ),
                 covers=("GraphEraser's ensemble (personal state) and its mean",),
             ),

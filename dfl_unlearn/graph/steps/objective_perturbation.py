@@ -167,8 +167,8 @@ def _record_and_certify(
         assumptions=assumptions,
         observers=("public",),
         exposure=("the original model, if it was released",),
+        reference="retraining to the minimum under fresh noise",
         notes=(
-            "compares with retraining to the minimum under fresh noise",
             "the identity of the removed nodes, edges and features is treated as "
             "public",
         ),

@@ -17,6 +17,7 @@ from dfl_unlearn.accounting.certificate import (
 )
 from dfl_unlearn.accounting.certified_release import Guarantee, release
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
+from dfl_unlearn.accounting.references import NOT_FINITE
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.errors import InvalidPrivacyParameterError, ResidualExceedsCapError
 from dfl_unlearn.graph.forget import GraphTask
@@ -96,9 +97,9 @@ def add_noise_and_certify(
         assumptions=assumptions,
         observers=("public",),
         exposure=("the original model, if it was released",),
+        reference="the minimizer on the retain set plus the same noise",
         notes=(
-            "compares with the minimizer on the retain set plus the same noise, not "
-            "with a finite training run",
+            NOT_FINITE,
             "the identity of the removed nodes, edges and features is treated as "
             "public",
         ),

@@ -12,7 +12,7 @@ from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.stats import format_bytes
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.accounting.certificate import CLAIMED, VACUOUS
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, World
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import (
@@ -557,6 +557,9 @@ def _notes(blocks: Sequence[Block]) -> Iterator[str]:
     for block in blocks:
         for trial in block.trials:
             yield from (n for n in trial.case.notes if n.startswith(TUNING_SEED))
+            claim = trial.attempt and trial.attempt.certificate
+            if claim and claim.is_vacuous:
+                yield f"The guarantee of {trial.method} is {VACUOUS}."
             if spent := trial.record.get("preparation"):
                 with reraise_as_corruption(trial.case.folder):
                     prepared.setdefault(trial.method, []).append(Cost(**spent))

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.certificate import VACUOUS, Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -359,6 +359,8 @@ def _table_notes(
             yield note
         if row.outcome.certificate and "conditional" in row.claim:
             yield from unproven_assumption_notes(row.outcome.certificate)
+        if row.outcome.certificate and row.outcome.certificate.is_vacuous:
+            yield f"The guarantee of {row.method} is {VACUOUS}."
     said: dict[str, list[Row]] = {}
     for row in tried:
         assert row.outcome is not None
@@ -373,11 +375,9 @@ def _table_notes(
 
 def unproven_assumption_notes(certificate: Certificate) -> Iterator[str]:
     """Yield one note per unproven assumption of a conditional certificate."""
-    notes = {a.name: a.note for a in certificate.assumptions if a.note}
-    for reason in certificate.reasons:
-        name = reason.rpartition(": ")[0]
-        if name in notes:
-            yield f"Conditional on the {name}: {notes[name]}."
+    for reason, assumption in certificate.conditions.items():
+        if assumption and assumption.note:
+            yield f"Conditional on the {assumption.name}: {assumption.note}."
         else:
             yield f"Conditional: {reason}."
 

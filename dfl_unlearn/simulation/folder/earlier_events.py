@@ -9,14 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from dfl_unlearn.accounting.certificate import (
-    CLAIMED,
-    KEPT_STATE,
-    NEVER_HAD,
-    Certificate,
-)
+from dfl_unlearn.accounting.certificate import CLAIMED, KEPT_STATE, Certificate
 from dfl_unlearn.accounting.ledger.entries import EVERYONE
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.accounting.references import NEVER_HAD
 from dfl_unlearn.engine.run_events import CORRECTS, EVENTS, TRAINS, RunEvent, Source
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.privacy_spending import has_private_account

@@ -557,6 +557,7 @@ def read_applied_requests(
             attempt=str(past.get("attempt", "")),
             certificate=certificate(past),
             departed=tuple(map(int, past.get("departed", ()))),
+            lasting=tuple(map(str, past.get("lasting", ()))),
         )
         for past in manifest.get("carried_out", ())  # absent in older folders
     )
@@ -574,6 +575,8 @@ def applied_request_to_dict(past: CarriedOut) -> dict[str, Any]:
         told["pending"] = {str(i): norm for i, norm in past.pending.items()}
     if past.departed:
         told["departed"] = list(past.departed)
+    if past.lasting:
+        told["lasting"] = list(past.lasting)
     if past.attempt:
         told["attempt"] = past.attempt
     return told

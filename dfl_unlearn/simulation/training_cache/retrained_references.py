@@ -82,7 +82,6 @@ def retrain_without(
     data: PeerData,
     absent: tuple[int, ...],
     *,
-    seed_offset: int = 0,
     execution: ExecutionConfig | None = None,
 ) -> TrainedRun:
     """Call ``retrain`` without a curve, as if ``absent`` had left before it began."""
@@ -90,9 +89,7 @@ def retrain_without(
         faults = absent_from_start(run.config.faults, absent)
         run = replace(run, config=replace(run.config, faults=faults))
         data = replace(data, dropped=np.isin(data.owner, absent) | ~data.keep)
-    retrained = retrain(
-        run, data, seed_offset=seed_offset, execution=execution, curve=False
-    )
+    retrained = retrain(run, data, execution=execution, curve=False)
     if not absent:
         return retrained
     return replace(retrained, state=without_models_of(retrained.state, absent))
@@ -102,7 +99,6 @@ def retrain_cached(
     run: TrainedRun,
     data: PeerData,
     *,
-    seed_offset: int = 0,
     execution: ExecutionConfig | None = None,
     absent: tuple[int, ...] = (),
 ) -> TrainedRun:
@@ -110,11 +106,9 @@ def retrain_cached(
 
     A cache hit advances ``read_work_clock`` by the duration of the original retraining.
     """
-    key = None if seed_offset or absent else _retraining_key(run, data)
+    key = None if absent else _retraining_key(run, data)
     if key is None or run.folder is None:
-        return retrain_without(
-            run, data, absent, seed_offset=seed_offset, execution=execution
-        )
+        return retrain_without(run, data, absent, execution=execution)
     with untimed():
         found = _find_reference(run.folder, key, run, data)
     if found is None:

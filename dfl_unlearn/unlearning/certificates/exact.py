@@ -3,14 +3,9 @@
 from functools import partial
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import (
-    EMPTY_POSITIONS,
-    NEVER_HAD,
-    Certificate,
-    certify,
-)
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.references import EMPTY_POSITIONS, NEVER_HAD, NEW_BATCHES
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.certificates.shared_assumptions import pre_request_exposure
 
@@ -34,15 +29,11 @@ def certify_exact(
     *,
     method: str,
     assumptions: tuple[Assumption, ...],
-    reference: str | None = None,
+    reference: str,
     exposure: tuple[str, ...] = (),
     notes: tuple[str, ...] = (),
 ) -> Certificate:
-    """Return an exact certificate; ``exposure`` is added to that of the run.
-
-    ``reference`` is what the result equals; None is the run's training, repeated.
-    """
-    reference = reference or _repeated_training(run, request)
+    """Return an exact certificate; ``exposure`` is added to that of the run."""
     return certify_without_noise(
         method=method,
         request_id=request.request_id,
@@ -50,7 +41,8 @@ def certify_exact(
         assumptions=assumptions,
         observers=("public",),
         exposure=(*pre_request_exposure(run, request), *exposure),
-        notes=(f"the reference is {reference}", *notes),
+        reference=reference,
+        notes=notes,
         adaptive=request.adaptive,
     )
 
@@ -61,21 +53,29 @@ def keeps_divisors(run: TrainedRun, request: ForgetRequest) -> bool:
     return bool((data.counted & ~data.keep).any())
 
 
-def _repeated_training(run: TrainedRun, request: ForgetRequest) -> str:
-    """Describe the run's training without the forget set.
+def keeps_positions(run: TrainedRun, request: ForgetRequest) -> bool:
+    """Return whether training depends on how many samples are stored, and where.
 
     The stored samples, forgotten ones included, determine mini-batches, steps per epoch
     and the divisors of private training and of ``normalization="fixed"``. They also
     determine crops, flips, dropout masks, and how long an asynchronous step takes.
     """
-    if uncovered_peers(run, request):
-        return "the same training among the remaining peers, without the forget set"
     config = run.config
-    as_if_never_stored = (
-        config.local.batch_size is None
-        and not (config.local.augmented or run.model.drops)
-        and config.private is None
-        and config.trainer.form != "events"
-        and not keeps_divisors(run, request)
+    return bool(
+        config.local.batch_size is not None
+        or config.local.augmented
+        or run.model.drops
+        or config.private is not None
+        or config.trainer.form == "events"
+        or keeps_divisors(run, request)
     )
-    return NEVER_HAD if as_if_never_stored else EMPTY_POSITIONS
+
+
+def repeated_training(
+    run: TrainedRun, request: ForgetRequest, *, coupled: bool = True
+) -> str:
+    """Return the reference of the run's training, repeated without the forget set."""
+    if not keeps_positions(run, request):
+        return NEVER_HAD
+    reuses_batches = coupled and run.config.private is None
+    return EMPTY_POSITIONS if reuses_batches else NEW_BATCHES

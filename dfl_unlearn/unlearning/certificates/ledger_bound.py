@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from dfl_unlearn._core.stats import round_up
-from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.certificate import CLAIMED, Certificate, epsilon_notes
 from dfl_unlearn.accounting.ledger.composition import (
     composed_gdp_mu,
     composed_rdp_curve,
@@ -49,7 +49,8 @@ def bounded_by_ledger(
     )
     remedy = "give certify the joint sensitivity of all parts"
     warnings.warn(f"{note}; {remedy}", UserWarning, stacklevel=2)
-    return replace(composed, notes=(*composed.notes, note))
+    notes = (*composed.notes, note, *epsilon_notes(composed.epsilon))
+    return replace(composed, notes=tuple(dict.fromkeys(notes)))
 
 
 def _views(

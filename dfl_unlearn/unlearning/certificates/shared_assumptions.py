@@ -48,6 +48,7 @@ def certify_gaussian(
     request: ForgetRequest,
     noise: GaussianRelease,
     *,
+    reference: str,
     exposure: Sequence[str],
     **fields: Any,
 ) -> Certificate:
@@ -60,6 +61,7 @@ def certify_gaussian(
     }
     return certify(
         request_id=request.request_id,
+        reference=reference,
         sensitivity=noise.sensitivity,
         noise_std=noise.noise_std,
         accountant="exact_gaussian",

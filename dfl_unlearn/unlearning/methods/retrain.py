@@ -7,7 +7,7 @@ that a coupled run differs from training only in the data.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.certificate import EMPTY_POSITIONS, Assumption, Certificate
+from dfl_unlearn.accounting.certificate import Assumption, Certificate
+from dfl_unlearn.accounting.references import OWN_RECIPE
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.engine.record.plan import RecordPart
@@ -34,6 +35,7 @@ from dfl_unlearn.unlearning.single_model.task_device import on_task_device
 from dfl_unlearn.unlearning.single_model.train_from_scratch import (
     TrainingRecipe,
     repeat_training,
+    repeated_training_reference,
     steps_per_epoch,
     train,
 )
@@ -195,10 +197,13 @@ class Retrain:
                         name=name, value=value, source="proven", state="violated"
                     )
                 )
-        certificate = exact_certificate(methods.name_of(self), task, *assumptions)
-        if history is None or history.batch_size is None:
-            return certificate
-        return replace(certificate, notes=(f"the reference is {EMPTY_POSITIONS}",))
+        reference = (
+            OWN_RECIPE
+            if history is None
+            else repeated_training_reference(history, coupled=self.coupled)
+        )
+        name = methods.name_of(self)
+        return exact_certificate(name, task, *assumptions, reference=reference)
 
 
 def _reshuffled_batches(

@@ -257,12 +257,14 @@ class Sisa:
                     state="violated",
                 )
             )
-        certificate = exact_certificate(methods.name_of(self), task, *assumptions)
-        reference = (
-            "the reference is SISA training that keeps the original shards and batch "
-            "schedule but skips the forgotten samples"
+        certificate = exact_certificate(
+            methods.name_of(self),
+            task,
+            *assumptions,
+            reference="SISA training that keeps the original shards and batch schedule "
+            "but skips the forgotten samples",
         )
-        return replace(certificate, covers=(COVERS,), notes=(reference,))
+        return replace(certificate, covers=(COVERS,))
 
 
 def _epoch_shuffle_rng(draws: RngTree, epoch: int) -> torch.Generator:

@@ -369,9 +369,9 @@ def _certificate(run: TrainedRun, request: ForgetRequest, fit: _Fit) -> Certific
             ),
             *assumptions,
         ),
-        reference=f"{method} without the forget set, not a repetition of gossip "
-        "training",
+        reference=f"{method} without the forget set",
         notes=(
+            "a repetition of gossip training is not the reference",
             "the requester, the number of samples at each peer and the indices of "
             "the forgotten ones are treated as public",
         ),

@@ -35,6 +35,7 @@ from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.certificate_evidence import Evidence
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.clip_and_add_noise import GaussianRelease
+from dfl_unlearn.accounting.references import NOT_FINITE
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
@@ -395,8 +396,7 @@ def _certificate(
     """Return what the release of all models guarantees."""
     assert protocol.epsilon is not None
     notes = [
-        "the reference is the exact fixed point of D-SGD on the retain set plus the "
-        "same noise, not a finite retraining run",
+        NOT_FINITE,
         "the number of samples at each peer and the indices of the forgotten ones "
         "are treated as public",
         "no guarantee on the peers' views of each other: rounds and cap apply to the "
@@ -417,6 +417,8 @@ def _certificate(
             "after the request, and the sum of squared residuals, are not noised: "
             "scope joint covers only the final models",
         ),
+        reference="the exact fixed point of D-SGD on the retain set plus the same "
+        "noise",
         notes=tuple(notes),
         adaptive=is_adaptive_not_covered_by_dp(request, assumptions),
     )

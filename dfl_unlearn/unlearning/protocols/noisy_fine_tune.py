@@ -317,9 +317,9 @@ def _certificate(
             *run.conditions(request, steps=False),
         ],
         exposure=(f"{who} knows its model before noise and is not covered",),
+        reference="the same training on the retain set, starting from "
+        f"{other[protocol.reference]} plus the same noise",
         notes=(
-            "the reference is the same training on the retain set, starting from "
-            f"{other[protocol.reference]} plus the same noise",
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in the batches stay empty) are treated as public",
         ),

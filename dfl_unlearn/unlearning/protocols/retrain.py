@@ -12,9 +12,10 @@ from dfl_unlearn.engine.failures.absent_owners import uncovered_peers
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.exact import certify_exact
+from dfl_unlearn.unlearning.certificates.exact import certify_exact, repeated_training
 from dfl_unlearn.unlearning.chosen_options import (
     AGAINST_ARCS,
+    OTHER_FAULTS,
     check_earlier_steps,
     chosen_earlier_steps,
 )
@@ -71,7 +72,7 @@ class Retrain(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         validate.of_type(bool, coupled=self.coupled)
-        check_earlier_steps(self.earlier_steps, (AGAINST_ARCS,))
+        check_earlier_steps(self.earlier_steps, (AGAINST_ARCS, OTHER_FAULTS))
         validate.integer(
             seed_offset=self.seed_offset,
             at_least=0 if self.coupled else 1,
@@ -82,7 +83,11 @@ class Retrain(SupportAttributes):
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
         """Return the steps of an earlier release."""
-        return chosen_earlier_steps(self.earlier_steps, (AGAINST_ARCS,), run)
+        possible = [AGAINST_ARCS]
+        draws_anew = not self.coupled or run.config.private is not None
+        if draws_anew and run.config.faults.unreliable:
+            possible.append(OTHER_FAULTS)
+        return chosen_earlier_steps(self.earlier_steps, tuple(possible), run)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return 0: the result does not depend on the forget set."""
@@ -107,17 +112,24 @@ class Retrain(SupportAttributes):
         data = announce_retraining(run, request, peers.transport)
         offset = self.seed_offset or int(run.config.private is not None)
         retrained, gradients = retrain_and_log(
-            peers.run, data, offset, peers.transport, uncovered_peers(run, request)
+            peers.run,
+            data,
+            offset,
+            peers.transport,
+            uncovered_peers(run, request),
+            other_faults=OTHER_FAULTS in self.earlier_steps,
         )
         peers.state = retrained.state
         peers.count(rounds=run.config.rounds, sample_gradients=gradients)
         return peers.outcome(
-            certificate=_certificate(run, peers),
+            certificate=_certificate(run, peers, coupled=self.coupled),
             reference=retrained if self.coupled else None,
         )
 
 
-def _certificate(run: TrainedRun, peers: ProtocolContext) -> Certificate:
+def _certificate(
+    run: TrainedRun, peers: ProtocolContext, *, coupled: bool
+) -> Certificate:
     """Return the certificate of retraining from scratch."""
     return certify_exact(
         run,
@@ -134,6 +146,7 @@ def _certificate(run: TrainedRun, peers: ProtocolContext) -> Certificate:
             *peers.run.conditions(peers.request, steps=False),
             *membership_assumptions(run, peers.transport),
         ),
+        reference=repeated_training(run, peers.request, coupled=coupled),
         notes=(
             "the forgotten samples' positions in the batches stay empty: their "
             "indices and the number of samples at each peer are treated as public",

@@ -17,7 +17,10 @@ from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.events.backend import make_local_backend
 from dfl_unlearn.engine.failures.excluded_peers import FaultsWithExcludedPeers
-from dfl_unlearn.engine.failures.plan_realization import FaultRealization
+from dfl_unlearn.engine.failures.plan_realization import (
+    FaultRealization,
+    RngWithFaultsOf,
+)
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPlan
@@ -125,19 +128,28 @@ def retrain_and_log(
     seed_offset: int,
     transport: Transport,
     absent: tuple[int, ...] = (),
+    *,
+    other_faults: bool = False,
 ) -> tuple[TrainedRun, int]:
     """Retrain from scratch under the original faults; also count the gradients.
 
-    The peers ``absent`` take no part in any round.
+    The peers ``absent`` take no part in any round. With ``other_faults``, a training
+    with other random numbers draws its faults from these too.
     """
     # The noise is fresh, so every retained sample pays for all rounds again.
     config = run.config
     key = spend_training_privacy_budget(run.ledger, config.private, config.rounds)
-    if key:  # no other attempt may draw this noise, whatever its seed_offset
-        rng = RngTree(config.seed + seed_offset).child(key)
-        retrained = retrain_without(replace(run, rng=rng), data, absent)
+    if key or seed_offset:
+        rng = RngTree(config.seed + seed_offset)
+        if key:  # no other attempt may draw this noise, whatever its seed_offset
+            rng = rng.child(key)
+        else:
+            config = replace(config, seed=config.seed + seed_offset)
+        if config.faults.unreliable and not other_faults:
+            rng = RngWithFaultsOf(rng.seed, faults=run.rng)
+        retrained = retrain_without(replace(run, config=config, rng=rng), data, absent)
     else:
-        retrained = retrain_cached(run, data, seed_offset=seed_offset, absent=absent)
+        retrained = retrain_cached(run, data, absent=absent)
     gradients = sum(
         log_cost_without_training(
             retrained.during(stage).setup,

@@ -49,6 +49,11 @@ class RequestProgress:
         reached = self.states.get(state, self.end)
         return tuple(sorted(i for i, t in self.left.items() if t <= reached))
 
+    @property
+    def left_before_start(self) -> tuple[int, ...]:
+        """The peers that had left when the protocol fixed whose data it uses."""
+        return self.left_before("computed" if "computed" in self.states else "received")
+
     def text(self) -> str:
         """Return the states with their rounds, one line."""
         done = len(self.applied) - len(self.missing)

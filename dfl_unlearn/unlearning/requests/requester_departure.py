@@ -10,6 +10,7 @@ The trainer state is reset: gradient trackers sum to the gradients, and push-sum
 to N, only if the departing peer is included, and its messages may still be in flight.
 """
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -54,11 +55,16 @@ def restrict_to_remaining_peers(outcome: "Outcome") -> "Outcome":
     if not outcome.departed:
         return outcome
     topology, claim = outcome.topology, outcome.certificate
-    who = ", ".join(
-        peer_names.format_peer(topology.labels, i) for i in outcome.departed
-    )
-    covered = f"covers the {topology.n - len(outcome.departed)} remaining peers"
-    exposed = f"{who} left earlier, with models that no protocol can reach"
+
+    def named(peers: Iterable[int]) -> str:
+        return ", ".join(peer_names.format_peer(topology.labels, i) for i in peers)
+
+    uncovered = sorted({*outcome.departed, *outcome.still_holding})
+    count = len(set(topology.members.tolist()).difference(uncovered))
+    kind = "corrected" if outcome.still_holding else "remaining"
+    covered = f"covers the {count} {kind} peers"
+    who, gone = named(uncovered), named(outcome.departed)
+    exposed = f"{gone} left earlier, with models that no protocol can reach"
     if claim is not None:
         claim = replace(
             claim,
@@ -71,6 +77,29 @@ def restrict_to_remaining_peers(outcome: "Outcome") -> "Outcome":
         certificate=claim,
         info={**outcome.info, "note_departure": f"The result {covered}: {exposed}."},
     )
+
+
+def with_departures_in_reference(outcome: "Outcome") -> "Outcome":
+    """Add to a certificate's reference how it treats the peers that leave or left."""
+    claim, progress = outcome.certificate, outcome.progress
+    if claim is None:
+        return outcome
+    relays = (
+        outcome.request.leaves and not support_of(outcome.protocol).without_requester
+    )
+    network = outcome.run.topology if relays else outcome.topology
+    left_by_fault = set() if progress is None else set(progress.left_before_start)
+    clauses = {
+        "among the remaining peers": network.left or outcome.departed,
+        "with the departing peer as a relay": relays,
+        "without the data of the peers that had left": left_by_fault.difference(
+            outcome.departed
+        ),
+    }
+    reference = ", ".join([claim.reference, *filter(clauses.get, clauses)])
+    if reference == claim.reference:
+        return outcome
+    return replace(outcome, certificate=replace(claim, reference=reference))
 
 
 def drop_departed_peers(outcome: "Outcome") -> "Outcome":

@@ -16,12 +16,12 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.tracing.exact_influence import track_influence
-from dfl_unlearn.tracing.light_cone import light_cone_peer_mask
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.requests.delivery_progress import (
     Residual,
     describe_pending_peers,
 )
+from dfl_unlearn.unlearning.requests.forget_set_reach import reached_by_messages_alone
 
 _LOG = logging.getLogger(__name__)
 
@@ -29,9 +29,9 @@ _LOG = logging.getLogger(__name__)
 def mark_still_influenced_peers(outcome: Outcome) -> Outcome:
     """Mark the peers that still hold influence of the forget set, and its size.
 
-    An uncorrected peer that no message can have carried the data to holds none. If any
-    peer is pending, the outcome becomes ``incomplete`` and its certificate ``pending``.
-    Nothing changes in a network without faults.
+    An uncorrected peer holds none if the forget set has not touched it; see
+    ``forget_set_reach``. If any peer is pending, the outcome becomes ``incomplete`` and
+    its certificate ``pending``. Nothing changes in a network without faults.
     """
     progress = outcome.progress
     if progress is None:
@@ -64,15 +64,15 @@ def residual_influence(
     Returns:
         Peer -> norm and method. ``exact`` is the derivative of training with respect
         to the data's weight. ``light cone`` is 0, if no message can have carried the
-        data. ``unknown`` has norm None: training left no record, or the peer has
-        since lost its model and restarted from its neighbours'.
+        data. ``unknown`` has norm None: the forget set had another way than training's
+        messages, or the peer has since restarted from its neighbours' models.
     """
     if not peers:
         return {}
     found: dict[int, Residual] = dict.fromkeys(peers, (None, "unknown"))
-    if run.requests or run.record is None:
-        return found  # earlier requests have changed the models since training
-    reached = light_cone_peer_mask(run, request.peers)
+    reached = reached_by_messages_alone(run, request)
+    if reached is None:
+        return found
     try:
         trained = _with_training_events_only(run)
         norms = track_influence(trained, request, every=run.state.round).norms[-1]

@@ -18,7 +18,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.defaults import FALL, converging
 from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 
-_DEFAULTS = Assumption(
+DEFAULT_SETTINGS = Assumption(
     name="default training settings",
     value="chosen from rows that include forgotten ones",
     source="assumed",
@@ -72,5 +72,7 @@ def default_settings_assumptions(
     )
     # Test samples that an erasure has removed may have set the rate too.
     unknown = not run.data.num_classes and (run.data.test_owners == REMOVED).any()
-    may_differ = before != after or unknown
-    return (_DEFAULTS,) if may_differ and chosen(config) != after else ()
+    # If earlier forget sets have set it, ``before`` is no longer the first choice.
+    inherited = any(DEFAULT_SETTINGS.name in past.lasting for past in run.carried_out)
+    may_differ = before != after or unknown or inherited
+    return (DEFAULT_SETTINGS,) if may_differ and chosen(config) != after else ()

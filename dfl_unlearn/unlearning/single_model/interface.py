@@ -458,19 +458,25 @@ def unchanged(method: object, task: LocalTask[TensorBatch]) -> LocalOutcome | No
                 source="proven",
                 note="the model is unchanged",
             ),
+            reference="the same model, since this peer has nothing to forget",
         ),
         cost=Cost(),
     )
 
 
 def exact_certificate(
-    name: str, task: LocalTask[TensorBatch], *assumptions: Assumption
+    name: str,
+    task: LocalTask[TensorBatch],
+    *assumptions: Assumption,
+    reference: str = "",
 ) -> Certificate:
     """Return the certificate of a model that equals retraining, by method ``name``.
 
-    It is ``exact`` if ``assumptions`` and the task's conditions all hold.
+    It is ``exact`` if ``assumptions`` and the task's conditions all hold. ``reference``
+    says which retraining that is; see ``Certificate``.
     """
     return certify_without_noise(
+        reference=reference,
         method=name,
         request_id=task.request.request_id,
         scope="release",

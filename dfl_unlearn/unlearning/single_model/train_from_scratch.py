@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.references import EMPTY_POSITIONS, NEVER_HAD, NEW_BATCHES
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.record.local_history import LocalHistory
 from dfl_unlearn.errors import UnsupportedRequestError
@@ -139,6 +140,13 @@ def repeat_training(
             rate = float(history.rates[step])
             work.step(optimizer, gradient, "retain", learning_rate=rate)
     return work.steps == history.steps - first
+
+
+def repeated_training_reference(history: LocalHistory, *, coupled: bool = True) -> str:
+    """Return the reference of ``repeat_training``; ``coupled`` keeps the batches."""
+    if history.batch_size is None:
+        return NEVER_HAD
+    return EMPTY_POSITIONS if coupled else NEW_BATCHES
 
 
 def steps_per_epoch(history: LocalHistory) -> int:

@@ -7,7 +7,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn._core.wording import counted
-from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.certificate import ADAPTIVE, CLAIMED, Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.joined_peers import FIRST
 from dfl_unlearn.data.preprocessing_assumptions import (
@@ -15,11 +15,17 @@ from dfl_unlearn.data.preprocessing_assumptions import (
 )
 from dfl_unlearn.data.request_description import describe_request
 from dfl_unlearn.engine.personal_state import peers_with_operators
-from dfl_unlearn.engine.trained_run import HELD_OUT, TrainedRun, state_digest
+from dfl_unlearn.engine.trained_run import (
+    HELD_OUT,
+    CarriedOut,
+    TrainedRun,
+    state_digest,
+)
 from dfl_unlearn.models.held_data import ModelWithData
 from dfl_unlearn.simulation.folder.commit_request import KEPT, NOT_ERASED
 from dfl_unlearn.simulation.folder.feature_verification import transform_tensors
 from dfl_unlearn.simulation.folder.retained_data import JOINED_ROWS
+from dfl_unlearn.unlearning.requests.forget_set_reach import kept_by_retraining
 from dfl_unlearn.unlearning.requests.table_statistics import with_statistics_for
 
 _ERASED = (
@@ -43,6 +49,7 @@ _NOT_REACHED = (
     "models and messages that peers or running programs still hold in memory",
     "features cached for other extractors or on other machines",
 )
+_RETRAINING = ("retrain", "fast-retrain", "short-retrain")
 _NOISE = {
     "simulated": "simulated, not for deployment: anyone with the seed, which this "
     "folder keeps, can recompute and subtract it",
@@ -149,7 +156,7 @@ def _request_lines(run: TrainedRun) -> Iterator[str]:
     for k, (past, certificate) in enumerate(
         zip(run.carried_out, certificates, strict=True)
     ):
-        covered = "" if past.pending else _later_retraining(certificates[k + 1 :])
+        covered = _later_retraining(run, past, certificates[k + 1 :])
         samples = sum(past.rows.values())
         held_out = not samples and run.data.preprocessing is not None
         size = "only test samples" if held_out else counted(samples, "sample")
@@ -174,16 +181,22 @@ def _request_lines(run: TrainedRun) -> Iterator[str]:
         yield from _guarantee_lines(certificate)
 
 
-def _later_retraining(later: Sequence[Certificate | None]) -> str:
-    """Name the first request that retrained, without all earlier forget sets."""
-    for each in filter(None, later):
-        if each.epsilon == 0 and each.method in (
-            "retrain",
-            "fast-retrain",
-            "short-retrain",
-        ):
-            return f"; covered by the retraining of {each.request_id} ({_status(each)})"
-    return ""
+def _later_retraining(
+    run: TrainedRun, past: CarriedOut, later: Sequence[Certificate | None]
+) -> str:
+    """Say whether the first later retraining covers a request's forget set."""
+    retrainings = (x for x in later if x and x.epsilon == 0 and x.method in _RETRAINING)
+    claim = next(retrainings, None)
+    if claim is None or past.pending:
+        return ""
+    retraining = f"the retraining of {claim.request_id}"
+    kept = kept_by_retraining(run, past)
+    if unstated := [name for name in kept if name not in claim.condition_names]:
+        return f"; {retraining} keeps what they may have set: {', '.join(unstated)}"
+    # Retraining does not hide why a forget set was chosen.
+    is_adaptive = past.certificate and ADAPTIVE in past.certificate.reasons
+    status = "certified conditional" if is_adaptive else _status(claim)
+    return f"; covered by {retraining} ({status})"
 
 
 def _status(certificate: Certificate) -> str:
@@ -203,13 +216,12 @@ def _guarantee_lines(certificate: Certificate) -> Iterator[str]:
             yield f"  Noise: {_NOISE[certificate.noise_mode]}"
     else:
         yield "  Guarantee: none"
-    notes = {each.name: each.note for each in certificate.assumptions if each.note}
-    for reason in certificate.reasons:
-        note = notes.get(reason.rpartition(": ")[0])
+    for reason, assumption in certificate.conditions.items():
+        note = assumption and assumption.note
         yield f"  Condition: {reason}" + (f" ({note})" if note else "")
     if not certificate.reasons:
         yield "  Conditions: none beyond the assumptions that hold"
-    limiting = {reason.rpartition(": ")[0] for reason in certificate.reasons}
+    limiting = certificate.condition_names
     if held := [x.name for x in certificate.assumptions if x.name not in limiting]:
         yield f"  Assumptions that hold: {'; '.join(held)}"
     if certificate.covers != ("all",):

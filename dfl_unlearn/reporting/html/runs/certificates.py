@@ -11,6 +11,7 @@ from dfl_unlearn._core.key_value_format import format_settings_line
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import (
     CLAIMED,
+    VACUOUS,
     Assumption,
     Certificate,
     certificate_limitations,
@@ -217,7 +218,8 @@ def _guarantee_line(certificate: Certificate | None) -> str:
     if certificate.status == "exact":
         return f"Indistinguishable from {certificate.reference}{against}."
     it = "It" if certificate.status == "certified" else "Under assumptions it"
-    return f"{it} is certified at {wording.format_epsilon_delta(certificate)}{against}."
+    line = f"{it} is certified at {wording.format_epsilon_delta(certificate)}{against}."
+    return f"{line} This is {VACUOUS}." if certificate.is_vacuous else line
 
 
 def _assumptions_line(certificate: Certificate | None) -> str:
@@ -271,6 +273,8 @@ def _certificate_details(certificate: Certificate) -> list[object]:
                 f"δ = {certificate.nominal_delta:g}; not a guarantee",
             )
         )
+    reference = "Reference" if certificate.status in CLAIMED else "Nominal reference"
+    facts.append((reference, certificate.reference))
     if certificate.noise_std:
         kind = (
             "a sensitivity of at most"

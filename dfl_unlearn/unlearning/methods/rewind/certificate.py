@@ -33,6 +33,9 @@ from dfl_unlearn.unlearning.single_model.interface import (
     exact_certificate,
     methods,
 )
+from dfl_unlearn.unlearning.single_model.train_from_scratch import (
+    repeated_training_reference,
+)
 
 
 def trajectory_bound_conditions(
@@ -270,9 +273,9 @@ def build_certificate(
         assumptions=claim.assumptions,
         observers=("public",),
         exposure=_rewind_exposure_lines(start),
+        reference="retraining on the retain set from the same initial parameters, for "
+        "the same number of steps and with the same noise",
         notes=(
-            "the reference is retraining on the retain set from the same initial "
-            "parameters, for the same number of steps and with the same noise",
             "the numbers of original and of forgotten samples, to which the noise is "
             "calibrated, are treated as public",
         ),
@@ -302,6 +305,7 @@ def retraining_certificate(
             "original batches minus the forgotten samples",
         ),
         *(each for each in broken if each.state == "violated"),
+        reference=repeated_training_reference(history),
     )
 
 

@@ -63,6 +63,7 @@ def certificate_in_network(
         exposure=(*claim.exposure, *pre_request_exposure(run, request), *told),
         covers=claim.covers,
         notes=claim.notes,
+        reference=claim.reference,
         adaptive=request.adaptive,
     )
 

@@ -43,7 +43,7 @@ from dfl_unlearn.engine.training.loop import initial_state
 from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.tracing.local_history import known_objective_constants
-from dfl_unlearn.unlearning.certificates.exact import certify_exact
+from dfl_unlearn.unlearning.certificates.exact import certify_exact, repeated_training
 from dfl_unlearn.unlearning.certificates.shared_assumptions import certify_gaussian
 from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
     LossConstants,
@@ -329,6 +329,7 @@ def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
             ),
             *run.conditions(request),
         ),
+        reference=repeated_training(run, request),
     )
 
 
@@ -365,8 +366,6 @@ def noised_rewind_certificate(
             "remains at every peer as secret state: every later release that starts "
             "from it spends these samples' privacy budget again (see the ledger)",
         ),
-        notes=(
-            "the reference is a network trained without the forget set, plus the "
-            "same noise; the number of forgotten samples is treated as public",
-        ),
+        reference="a network trained without the forget set, plus the same noise",
+        notes=("the number of forgotten samples is treated as public",),
     )

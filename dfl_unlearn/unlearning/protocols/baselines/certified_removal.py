@@ -30,6 +30,7 @@ from dfl_unlearn.accounting.noise.clip_and_add_noise import (
     GaussianRelease,
     simulated_unit_noise,
 )
+from dfl_unlearn.accounting.references import NOT_FINITE
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run_events import CORRECTS
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -199,9 +200,10 @@ class CertifiedRemoval(HiddenGradient, OneModelBaseline):
             delta=self.delta,
             assumptions=assumptions,
             exposure=[sums] if run.data.n > 1 else [],
+            reference="the exact minimizer on the retain set under noise of the same "
+            "scale",
             notes=(
-                "the reference is the exact minimizer on the retain set under noise "
-                "of the same scale, not a finite retraining run",
+                NOT_FINITE,
                 "sensitivity and noise refer to the gradient, not to the parameters",
                 "the number of samples at each peer and the indices of the forgotten "
                 "ones are treated as public",

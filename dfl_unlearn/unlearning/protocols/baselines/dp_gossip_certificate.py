@@ -138,9 +138,9 @@ def group_privacy_certificate(
             "losses, gradient norms and accuracies logged by the simulator are not "
             "noised; no peer observes them",
         ),
+        reference=f"{reference}, with every peer dividing by its sampling rate times "
+        "the number of samples it stored",
         notes=(
-            f"the reference is {reference}, with every peer "
-            "dividing by its sampling rate times the number of samples it stored",
             "all training messages are covered, because they contain the noise",
             "epsilon is for an observer of all messages; pairwise_epsilon gives that "
             "of each peer",

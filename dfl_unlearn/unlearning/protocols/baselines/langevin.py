@@ -238,10 +238,9 @@ def _certificate(
             "losses, gradient norms and accuracies logged by the simulator are not "
             "noised; no peer observes them",
         ),
+        reference=f"{run.state.round + rounds} rounds of the same training on the "
+        "retain set, with every peer dividing by the number of samples it stored",
         notes=(
-            f"the reference is {run.state.round + rounds} rounds of the same training "
-            "on the retain set, with every peer dividing by the number of samples it "
-            "stored",
             "the further rounds spend privacy budget of the retain set: account * of "
             "the ledger",
             "epsilon reveals the size of the forget set: group_size is not hidden",

@@ -11,7 +11,7 @@ from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.exact import certify_exact
+from dfl_unlearn.unlearning.certificates.exact import certify_exact, keeps_positions
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, baselines
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
@@ -99,6 +99,9 @@ class ShortRetrain(SupportAttributes):
             source="proven",
             note="restarted from the initial parameters",
         )
+        reference = "the same short training without the forget set"
+        if keeps_positions(run, request):
+            reference += ", reusing the first run's batches"
         certificate = certify_exact(
             run,
             request,
@@ -108,7 +111,7 @@ class ShortRetrain(SupportAttributes):
                 *peers.run.conditions(request, steps=False),
                 *membership_assumptions(run, transport),
             ),
-            reference="the same short training without the forget set",
+            reference=reference,
             notes=(
                 "the indices of the forgotten samples and the number of samples at "
                 "each peer are treated as public",

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Bound, Certificate, certify
 from dfl_unlearn.accounting.certificate_evidence import Evidence
+from dfl_unlearn.accounting.references import NOT_FINITE
 from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError
@@ -240,10 +241,10 @@ def _certificate(
                 else []
             ),
         ),
+        reference=f"an ideal run that finds the exact {variant.target_in_full}, adds "
+        "the same noise and resumes training",
         notes=(
-            "the reference is an ideal run that finds the exact "
-            f"{variant.target_in_full}, adds the same noise and resumes training, "
-            "not a finite retraining run",
+            NOT_FINITE,
             "the number of samples at each peer and the indices of the forgotten "
             "ones (their positions in recovery batches stay empty) are treated as "
             "public",

@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 from dfl_unlearn._core.assumption import Assumption
-from dfl_unlearn.accounting.certificate import EMPTY_POSITIONS, NEVER_HAD, Certificate
+from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.references import EMPTY_POSITIONS, NEVER_HAD
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.least_squares_backend import solve_ridge
 from dfl_unlearn.engine.trained_run import TrainedRun

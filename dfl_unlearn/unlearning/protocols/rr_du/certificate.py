@@ -44,6 +44,7 @@ from dfl_unlearn.accounting.rdp import (
     rdp_curve_of,
     rdp_to_epsilon,
 )
+from dfl_unlearn.accounting.references import NOT_FINITE
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.failures.absent_owners import retain_set
 from dfl_unlearn.engine.rounds.local_training import peer_objective_weights
@@ -70,6 +71,7 @@ from dfl_unlearn.unlearning.requests.participants_under_churn import (
     training_fault_notes,
 )
 
+_SAME_WALK = "the same walk from the same trained model, without the forget set"
 _VIEW: Literal["view_joint"] = "view_joint"
 _SAFE = 1 + 1e-9  # margin on the noise, since sums of squares may round down
 
@@ -241,6 +243,7 @@ class Claim:
         if together and not hidden and 0 < self.mu < math.inf:
             shift = shift or self.per_visit_sensitivity
             noise = shift / self.mu
+        is_transcript = self.scope == "transcript"
         return certify(
             method="rr-du",
             request_id=request.request_id,
@@ -267,6 +270,7 @@ class Claim:
                 "the mean of all models, from which the walk starts, is known from "
                 "before the request",
             ),
+            reference=_SAME_WALK if is_transcript else self.variant.compares_with,
             notes=(
                 *self._notes(run, together),
                 *scaled_broadcast_notes(
@@ -349,7 +353,7 @@ class Claim:
                 "with epsilon 0",
             )
         notes = [
-            f"the reference is {self.variant.compares_with}",
+            NOT_FINITE,
             "the number of samples at each peer and the indices of the forgotten "
             "ones are treated as public",
         ]

@@ -47,8 +47,7 @@ class RrDuVariant(ABC):
 
     needs_record = False
     compares_with = (
-        "the exact minimizer on the retain set, after the same noise and random "
-        "walk, not a finite retraining run"
+        "the exact minimizer on the retain set, after the same noise and random walk"
     )
 
     def __init__(self, protocol: RrDuFields, ball: float | None = None) -> None:
