@@ -186,7 +186,7 @@ class ProtocolContext:
 
     @property
     def original(self) -> TrainedRun:
-        """Like ``run``, but a GNN still has the graph from before the request."""
+        """Like ``run``, but with departed peers' samples and a GNN's former graph."""
         WatchedRun.end(self._given)
         return self._before
 

@@ -16,6 +16,7 @@ import pytest
 
 from dfl_unlearn import (
     BenchmarkResult,
+    Certificate,
     Sweep,
     SweepView,
     failed_cases,
@@ -71,6 +72,52 @@ def contents(folder):
 
 def distance(found, stored):
     return float((found.params - stored.params).norm() / stored.params.norm())
+
+
+# --- certificates -------------------------------------------------------------------
+
+IDEAL_RUN = (
+    "an ideal run that finds the exact minimizer on the retain set, adds the same "
+    "noise and resumes training"
+)
+REFERENCES = {
+    "retrain": {
+        1: "retraining without the forget set, reusing the first run's batches"
+    },
+    "newton-fisher": {
+        1: "the exact minimizer of the retained objective plus the same noise and "
+        "recovery rounds",
+        3: IDEAL_RUN,
+    },
+    "one-shot-newton": {3: IDEAL_RUN},
+    "noisy-fine-tune": {
+        2: "the same training on the retained rows from the ball's centre plus the "
+        "same noise",
+        3: "the same training on the retain set, starting from the ball's centre plus "
+        "the same noise",
+    },
+    "rr-du": {
+        1: "the exact minimizer of the retained objective, released with the same "
+        "noise and walked in the same way",
+        2: "any model that never had the data, put into the same ball, released with "
+        "the same noise and walked in the same way",
+        3: "what rr-du would produce if it started from a model that never saw the "
+        "forget set",
+    },
+}
+"""What version 0.6.0 read from each certificate, by the first release that wrote it."""
+
+
+@pytest.mark.parametrize("number", RELEASES)
+def test_a_stored_certificate_keeps_its_reference_also_when_it_is_rewritten(number):
+    files = files_of(number)
+    texts = [files[path].decode() for path in files if path.name == "certificate.json"]
+    assert len(texts) >= 3
+    for claim in map(Certificate.from_json, texts):
+        wordings = REFERENCES[claim.method]
+        expected = wordings[max(first for first in wordings if first <= number)]
+        rewritten = Certificate.from_json(replace(claim, notes=()).to_json())
+        assert claim.reference == rewritten.reference == expected
 
 
 # --- replays ------------------------------------------------------------------------

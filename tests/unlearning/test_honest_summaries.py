@@ -10,6 +10,8 @@ import pytest
 import torch
 
 import dfl_unlearn as dfl
+from dfl_unlearn.accounting.certificate import VACUOUS
+from dfl_unlearn.engine.sample_privacy import SamplePrivacy
 from dfl_unlearn.errors import DataError
 from dfl_unlearn.experiment.config_files import read_experiment
 from dfl_unlearn.language import peers_of
@@ -33,6 +35,7 @@ def words(result):
 @dataclass(frozen=True)
 class EachPeerAddsNoise:
     joint: float
+    proof: str = "clipped"
 
     def unlearn(self, run, request, rng):
         peers = dfl.ProtocolContext(self, run, request)
@@ -41,7 +44,7 @@ class EachPeerAddsNoise:
             delta=1e-5,
             sensitivity=self.joint,
             reference="0",
-            proof="clipped",
+            proof=self.proof,
         )
         part = dfl.GaussianRelease(sensitivity=0.1, noise_std=claim.noise_std)
         rows = enumerate(0.099 * row / row.norm() for row in peers.models)
@@ -57,6 +60,87 @@ def test_a_certificate_has_the_epsilon_of_its_ledger(run, joint, epsilon):
         certificate = dfl.unlearn(run, FEW, EachPeerAddsNoise(joint)).certificate
     assert certificate.epsilon == pytest.approx(epsilon, abs=1e-3)
     assert certificate.sensitivity == pytest.approx(math.sqrt(0.08))
+
+
+def test_a_conditional_certificate_has_the_epsilon_of_its_ledger_too(run):
+    with pytest.warns(UserWarning, match="compose"):
+        claim = dfl.unlearn(run, FEW, EachPeerAddsNoise(0.1, proof="")).certificate
+    assert claim.status == "certified_conditional"
+    assert claim.epsilon == pytest.approx(3.186, abs=1e-3)
+
+
+def test_releases_that_compose_to_a_vacuous_epsilon_say_so(run):
+    with pytest.warns(UserWarning, match="compose"):
+        claim = dfl.unlearn(run, FEW, EachPeerAddsNoise(0.001)).certificate
+    assert claim.epsilon > 1000
+    assert VACUOUS in claim.notes
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("samples", "vacuous"), [(1, False), (50, True)])
+def test_an_epsilon_that_bounds_nothing_is_called_vacuous(samples, vacuous, tmp_path):
+    data = dfl.PeerData.load("gaussian-classes", peers=4)
+    config = dfl.SimulationConfig(rounds=10, trainer=dfl.DpGossip(epsilon=12))
+    run = dfl.simulate("path", data, "logistic", config)
+    request = dfl.ForgetRequest.samples(2, range(samples))
+    compared = dfl.compare(run, request, ["dp-gossip"], metrics=["test-accuracy"])
+    outcome = compared["dp-gossip"]
+    assert outcome.certificate.epsilon > 10
+    assert "may cost accuracy" not in str(outcome)  # no model changes
+    studied = dfl.benchmark(
+        "path",
+        data,
+        config=config,
+        request=request,
+        protocols=["dp-gossip"],
+        seeds=[0],
+        metrics=["test-accuracy"],
+    )
+    dfl.write_report(outcome, tmp_path / "report.html")
+    report = (tmp_path / "report.html").read_text("utf-8")
+    receipt = outcome.as_run().save(tmp_path / "run").erase().receipt
+    for shown in (outcome, outcome.certificate, compared, studied, report, receipt):
+        assert ("bounds nothing" in words(shown)) == vacuous
+
+
+def test_private_training_with_hardly_any_noise_says_that_it_bounds_nothing():
+    assert str(SamplePrivacy(51.0, 1e-5)).endswith("which bounds nothing")
+    assert str(SamplePrivacy(49.0, 1e-5)) == "ε = 49, δ = 1e-05"
+
+
+@dataclass(frozen=True)
+class OneOwnerRemembers:
+    def unlearn(self, run, request, rng):
+        peers = dfl.ProtocolContext(self, run, request)
+        models = dfl.unlearn(run, request, "retrain").state.params.clone()
+        models[2] = peers.models[2]
+        peers.adopt(models)
+        return peers.outcome()
+
+
+def test_the_summary_shows_the_owner_that_remembers_most():
+    data = dfl.PeerData.load("gaussian-classes", peers=5)
+    run = dfl.simulate("ring", data, "logistic", dfl.SimulationConfig(rounds=100))
+    outcome = dfl.unlearn(run, dfl.ForgetRequest.class_(1), OneOwnerRemembers())
+    inputs = data.store.inputs[data.store.labels == 1]
+    remembered = (outcome.module(2)(inputs).argmax(1) == 1).double().mean()
+    assert remembered > 0.5
+    assert f"; at the owner {remembered:.4f}" in str(outcome)
+
+
+@pytest.mark.long
+def test_a_certified_row_is_not_judged_by_its_accuracy_alone():
+    result = dfl.benchmark(
+        data="gaussian-classes",
+        peers=4,
+        request=dfl.ForgetRequest.class_(1),
+        protocols=["newton-fisher"],
+        seeds=[0, 1],
+        rounds=20,
+    )
+    (row,) = (row for row in result.blocks[0].rows if row.world == "after")
+    assert row.claim == "certified"
+    assert not row.match.exact
 
 
 @dataclass(frozen=True)

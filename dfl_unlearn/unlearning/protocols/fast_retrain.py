@@ -291,7 +291,9 @@ def _fit_closed_form(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     )
     peers.compute({root: cost.solve})
     peers.adopt(peers.broadcast(root, theta.to(run.state.params.dtype), shared=True))
-    return "least squares in closed form", run.conditions(request, steps=False)
+    return "least squares in closed form", peers.original.conditions(
+        request, steps=False
+    )
 
 
 def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
@@ -317,7 +319,7 @@ def _fit_minimizer(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     peers.adopt(path.theta)
     if path.note:
         peers.notes.append(path.note)
-    conditions = run.conditions(request, start=False, steps=False)
+    conditions = peers.original.conditions(request, start=False, steps=False)
     large = newton.subsampled_newton and can_subsample(newton, objective)
     solver = "subsampled Newton steps (L-BFGS if they stall)" if large else "L-BFGS"
     return f"{solver} from zero", (distance, *conditions)
@@ -329,7 +331,7 @@ def _fit_summed_steps(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     plan = StepPlan.of(run, peers.root, protocol.earlier_steps)
     peers.adopt(train_by_summed_steps(peers, plan, protocol.earlier_steps))
     method = f"{plan.steps} summed steps from the initial parameters"
-    return method, run.conditions(request, steps=False)
+    return method, peers.original.conditions(request, steps=False)
 
 
 def _fit_random_walk(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:

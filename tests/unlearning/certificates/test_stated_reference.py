@@ -1,10 +1,14 @@
 """The first lines of a certificate name what the outcome is compared with."""
 
+import ast
+import json
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
 
+import dfl_unlearn as dfl
 from dfl_unlearn import (
     ForgetRequest,
     LocalSteps,
@@ -13,7 +17,17 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.accounting.certificate import EMPTY_POSITIONS, NEVER_HAD, Certificate
+from dfl_unlearn.accounting.certificate import (
+    EMPTY_POSITIONS,
+    NEVER_HAD,
+    Assumption,
+    Certificate,
+    with_condition,
+)
+from dfl_unlearn.accounting.references import NEW_BATCHES, OWN_RECIPE
+from dfl_unlearn.unlearning.methods.retrain import Retrain as RetrainMethod
+from dfl_unlearn.unlearning.single_model.train_from_scratch import TrainingRecipe
+from dfl_unlearn.unlearning.storage.erasure_receipt import receipt_text
 
 X = torch.rand(3, 12, 4, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(12) % 2
@@ -64,12 +78,124 @@ def test_a_solver_names_its_own_reference_also_after_storage(protocol, reference
     assert stored.summary[1].endswith(f"from {reference}")
 
 
-def test_a_retraining_certificate_of_a_released_version_names_the_empty_positions():
-    certificate = unlearn(trained(3), REQUEST, "retrain").certificate
-    assert (
-        replace(certificate, notes=certificate.notes[1:]).reference == EMPTY_POSITIONS
+@pytest.mark.parametrize(
+    ("notes", "reference"),
+    [
+        (("the reference is zero, not a run; see above",), "zero"),
+        (("a remark", "compares with the minimizer; it is unique"), "the minimizer"),
+        (("their positions in the batches stay empty",), EMPTY_POSITIONS),
+        ((), NEVER_HAD),
+    ],
+)
+def test_notes_are_read_only_if_no_reference_is_stated(notes, reference):
+    stated = unlearn(trained(3), REQUEST, "fast-retrain").certificate
+    assert replace(stated, notes=notes).reference == stated.reference
+    unstated = replace(stated, reference="", notes=("the reference is another",))
+    assert replace(unstated, notes=notes).reference == reference
+    record = json.loads(stated.to_json()) | {"format": 2, "notes": notes}
+    del record["reference"]
+    older = Certificate.from_json(json.dumps(record))
+    assert older.reference == replace(older, notes=()).reference == reference
+
+
+def test_every_certificate_of_the_package_is_built_with_a_reference():
+    builders = {"certify", "certify_without_noise", "certify_exact", "certify_gaussian"}
+    calls = [
+        (file.name, node)
+        for file in Path(dfl.__file__).parent.rglob("*.py")
+        if "certif" in (source := file.read_text("utf-8"))
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call)
+        and getattr(node.func, "id", "") in {*builders, "exact_certificate"}
+    ]
+    assert len(calls) > 25
+    lacking = [
+        name
+        for name, call in calls
+        if "reference" not in [keyword.arg for keyword in call.keywords]
+    ]
+    assert lacking == ["network_rewind.py"]  # its helper of that name states one
+
+
+@pytest.mark.parametrize("protocol", ["retrain", "newton-fisher", "rr-du"])
+def test_rewording_the_notes_changes_only_their_own_lines_of_a_receipt(protocol):
+    protocol = dfl.RrDu(hops=20) if protocol == "rr-du" else protocol
+    run = unlearn(trained(3), replace(REQUEST, adaptive=True), protocol).as_run()
+    run = unlearn(run, ForgetRequest.samples(0, [1, 2]), "retrain").as_run()
+
+    def reworded(past):
+        notes = ["the reference is nothing: at all"] * len(past.certificate.notes)
+        return replace(past, certificate=replace(past.certificate, notes=tuple(notes)))
+
+    def claims(run):
+        lines = receipt_text(run, "run", "today", ()).splitlines()
+        stated = [(claim.status, claim.reference) for claim in run.certificates]
+        return stated, [line for line in lines if not line.startswith("  Note: ")]
+
+    other = replace(run, carried_out=tuple(map(reworded, run.carried_out)))
+    assert claims(other) == claims(run)
+
+
+def test_a_condition_is_found_although_its_name_has_a_colon():
+    certificate = unlearn(trained(3), replace(REQUEST, adaptive=True), "retrain")
+    assumed = Assumption(name="bound: of a step", value=1.0, source="assumed")
+    claim = with_condition(certificate.certificate, assumed)
+    assert list(claim.conditions.values()) == [None, assumed]
+    assert claim.condition_names == (
+        "request may depend on released models",
+        assumed.name,
     )
-    assert replace(certificate, notes=()).reference == NEVER_HAD
+
+
+@pytest.mark.parametrize(
+    ("method", "batch_size", "reference"),
+    [
+        (RetrainMethod(), None, NEVER_HAD),
+        (RetrainMethod(), 3, EMPTY_POSITIONS),
+        (RetrainMethod(coupled=False, seed_offset=1), 3, NEW_BATCHES),
+        (RetrainMethod(recipe=TrainingRecipe(epochs=1)), None, OWN_RECIPE),
+        (dfl.R2d(rewind=1.0), 3, EMPTY_POSITIONS),
+    ],
+)
+def test_a_method_names_its_recipe_and_its_batches(method, batch_size, reference):
+    def alone(first):
+        data = PeerData.from_tensors([(X[0, first:], Y[first:])], (X[1], Y))
+        config = SimulationConfig(rounds=8, local=LocalSteps(batch_size=batch_size))
+        return simulate("single", data, "logistic", config)
+
+    request = ForgetRequest.samples(0, [0, 1, 2])
+    outcome = unlearn(alone(0), request, dfl.AtPeer(method=method))
+    claim = outcome.certificate
+    assert (claim.status, claim.reference) == ("exact", reference)
+    same = torch.allclose(outcome.state.params, alone(3).state.params, atol=1e-6)
+    assert same == (reference == NEVER_HAD)
+
+
+def test_uncoupled_and_short_retraining_say_which_batches_they_take():
+    uncoupled = dfl.Retrain(coupled=False, seed_offset=1)
+    assert unlearn(trained(3), REQUEST, uncoupled).certificate.reference == NEW_BATCHES
+    for batch_size in (None, 3):
+        claim = unlearn(trained(batch_size), REQUEST, "short-retrain").certificate
+        assert ("batches" in claim.reference) == (batch_size == 3)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "clause"),
+    [
+        ("retrain", "batches, among the remaining peers"),
+        ("newton-fisher", "training, with the departing peer as a relay"),
+    ],
+)
+def test_the_reference_says_whether_a_departing_peer_takes_part(protocol, clause):
+    request = ForgetRequest.whole_peer(2, departure="leave")
+    assert unlearn(trained(3), request, protocol).certificate.reference.endswith(clause)
+
+
+def test_a_certificate_without_a_guarantee_still_shows_its_reference():
+    protocol = dfl.AtPeer(method=RetrainMethod())
+    claim = unlearn(trained(3), REQUEST, protocol).certificate
+    assert claim.status == "heuristic"
+    assert f"nominal reference: {EMPTY_POSITIONS}" in claim.to_text()
 
 
 def test_a_stored_certificate_keeps_the_wording_of_its_reference():

@@ -12,10 +12,16 @@ from sequences.settings import FOUR_FAULTS
 
 import dfl_unlearn as dfl
 from dfl_unlearn import FaultPlan, ForgetRequest, MessageLoss, ScheduledChurn, unlearn
+from dfl_unlearn.engine.failures.faults_per_shard import TrainingFaults
 from dfl_unlearn.errors import RefusedError, UnknownPeerError, UnsupportedRequestError
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5, algorithms_of
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_5,
+    VERSION_0_6,
+    algorithms_of,
+)
 from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 from dfl_unlearn.unlearning.contracts import protocols, unlearners
+from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
 NAMES = ["eve", "dan", "cat", "bob", "ann"]
 GRAPH = nx.relabel_nodes(nx.house_graph(), dict(enumerate(NAMES)))
@@ -144,6 +150,68 @@ def test_a_peer_that_the_log_shows_offline_does_not_train(private):
     assert outcome.cost.computing_peers == up.sum()
 
 
+NEW_DRAWS = {
+    "private": ({"trainer": dfl.DpGossip(noise_multiplier=1.0, rate=1.0)}, "retrain"),
+    "uncoupled": (
+        {"local": dfl.LocalSteps(batch_size=None)},
+        dfl.Retrain(coupled=False, seed_offset=3),
+    ),
+}
+
+
+def under_churn(options, folder=None):
+    faults = FaultPlan(models=(dfl.MarkovChurn(p_leave=0.4, p_return=0.4),))
+    config = dfl.SimulationConfig(rounds=7, faults=faults, **options)
+    data = dfl.PeerData.load("gaussian-classes", 5, "dirichlet", alpha=1.0)
+    return dfl.simulate(GRAPH, data, "logistic", config, folder=folder)
+
+
+@pytest.mark.parametrize("name", NEW_DRAWS)
+def test_retraining_with_new_random_numbers_meets_the_logged_faults(name, monkeypatch):
+    options, protocol = NEW_DRAWS[name]
+    run, met, cut = under_churn(options), [], TrainingFaults.cut
+
+    def watched(self, t, shards):
+        met.append(self.draws.at(t).up.nonzero()[0].tolist())
+        return cut(self, t, shards)
+
+    monkeypatch.setattr(TrainingFaults, "cut", watched)
+    outcome = unlearn(run, PEER, protocol)
+    start = outcome.progress.end - 7
+    sent = [m for m in outcome.messages if m.kind == "training"]
+    logged = [
+        sorted({m.source for m in sent if m.round == start + t}) for t in range(7)
+    ]
+    assert met == logged
+    assert len({*map(tuple, logged)}) > 3
+    sizes = [run.data.sizes[i] for online in logged for i in online if i != OWNER]
+    assert outcome.cost.sample_gradients == sum(sizes)
+
+
+@pytest.mark.parametrize("name", NEW_DRAWS)
+def test_retraining_of_0_6_is_replayed_under_its_other_faults(name, tmp_path):
+    options, protocol = NEW_DRAWS[name]
+    run = under_churn(options, tmp_path)
+    present = unlearn(run, PEER, protocol)
+    with algorithms_of(VERSION_0_6):
+        earlier = unlearn(run, PEER, protocol, folder=tmp_path)
+    assert (present.chosen, earlier.chosen) == (
+        {},
+        {"earlier_steps": ("other_faults",)},
+    )
+    assert earlier.cost.sample_gradients != present.cost.sample_gradients
+    dfl.commit_outcome(earlier)
+    (tmp_path / "state/final.safetensors").unlink()
+    replayed = resume_and_replay_requests(tmp_path)
+    assert replayed.state.params.equal(earlier.state.params)
+
+
+def test_a_crash_is_no_transient_fault():
+    run = trained((ScheduledChurn(events=((14, 3, "crash"),)),))
+    with pytest.raises(UnsupportedRequestError, match="leaves or crashes"):
+        unlearn(run, PEER, "fine-tune")
+
+
 @pytest.mark.parametrize("down", [OWNER, 3])
 @pytest.mark.parametrize(
     "name", ["retrain", "newton-fisher", "fast-retrain", "negation"]
@@ -177,6 +245,28 @@ def test_a_departed_owner_is_forgotten_without_its_samples(name, request_):
     else:
         tolerance = 0 if name in EXACT else 0.05
         assert (other.state.params - outcome.state.params).abs().max() <= tolerance
+
+
+def test_forgetting_a_departed_owner_leaves_out_every_departed_peer():
+    run = trained((LEFT, ScheduledChurn(events=((10, 4, "leave"),))))
+    outcome = unlearn(run, PEER, "retrain")
+    assert (outcome.departed, outcome.certificate.status) == ((OWNER, 4), "exact")
+    assert outcome.certificate.reference.endswith("batches, among the remaining peers")
+
+
+def test_the_reference_lacks_the_data_of_a_peer_that_left_unreached():
+    run = trained((ScheduledChurn(events=((0, 4, "leave"),)),))
+    claim = unlearn(run, SOME, "retrain").certificate
+    assert claim.status == "exact"
+    assert claim.reference.endswith("without the data of the peers that had left")
+
+
+def test_a_receipt_does_not_cover_a_request_that_a_departed_peer_holds(tmp_path):
+    data = dfl.PeerData.load("gaussian-classes", peers=5)
+    run = dfl.simulate(GRAPH, data, "logistic", config_of((LEFT,)), folder=tmp_path)
+    for request in ForgetRequest.samples(0, [2, 5]), PEER:
+        run = dfl.commit_outcome(unlearn(run, request, "retrain"))
+    assert "r0, 2 samples: pending, by retrain\n" in str(run.erase().receipt)
 
 
 def test_retraining_lets_no_departed_owner_relay():

@@ -187,7 +187,7 @@ def _assumptions(
         )
     assumptions += [
         *variant.release_assumptions(run),
-        *run.conditions(request, start=False),
+        *peers.original.conditions(request, start=False),
         *(run.config.trusted if protocol.recovery_rounds else ()),
     ]
     return assumptions + adaptive_request_assumptions(

@@ -107,9 +107,19 @@ class Claim:
 
     @classmethod
     def of(
-        cls, protocol: RrDuFields, run: TrainedRun, request: ForgetRequest, route: Route
+        cls,
+        protocol: RrDuFields,
+        run: TrainedRun,
+        request: ForgetRequest,
+        route: Route,
+        *,
+        original: TrainedRun | None = None,
     ) -> "Claim":
-        """Plan a walk's guarantee before anything is spent or sent."""
+        """Plan a walk's guarantee before anything is spent or sent.
+
+        If ``run`` lacks the samples of departed peers, ``original`` has them. Nobody
+        asked to forget those, so they do not count in the run's conditions.
+        """
         retain = retain_set(run, request)
         scale = peer_objective_weights(retain, run.config.peer_weighting)
         source = route.source
@@ -149,7 +159,7 @@ class Claim:
             scope=_VIEW if protocol.certify == "retrain" else "transcript",
             assumptions=(
                 *assumptions,
-                *_run_conditions(variant, run, request),
+                *_run_conditions(variant, original or run, request),
                 *_route_assumptions(route),
             ),
             start=start,

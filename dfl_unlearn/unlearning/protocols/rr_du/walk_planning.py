@@ -169,7 +169,7 @@ def prepare_token(protocol: RrDuFields, peers: ProtocolContext) -> Token:
     route = plan_route(protocol, run, request)
     await_announcer(peers)
     peers.run = restrict_to_final_members(run, request)
-    claim = Claim.of(protocol, peers.run, request, route)
+    claim = Claim.of(protocol, peers.run, request, route, original=run)
     if isinstance(claim.variant, VerifiedBoundVariant) and claim.variant.measures(run):
         peers.compute({i: int(peers.run.data.retained[i]) for i in request.peers})
     peers.transport.mark("computed")
@@ -182,4 +182,5 @@ def plan_guarantee(
     """Return the releases and the guarantee of the planned walk."""
     protocol = resolved(protocol, run)
     route = plan_route(protocol, run, request)
-    return Claim.of(protocol, restrict_to_final_members(run, request), request, route)
+    present = restrict_to_final_members(run, request)
+    return Claim.of(protocol, present, request, route, original=run)
