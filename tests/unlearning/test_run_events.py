@@ -343,3 +343,12 @@ def test_a_stored_private_request_replays_with_its_noise_and_entries(
     with caplog.at_level(logging.WARNING):
         reopened(stored)
     assert ("epsilon for owner * does not hold" in caplog.text) == (protocol is NEWTON)
+
+
+def test_a_release_from_older_state_passes_its_conditions_on_to_earlier_requests():
+    secret = replace(NEWTON, state_policy="secret_state")
+    run = after(trained("full batches"), secret)
+    assert statuses(run) == ["certified"]
+    run = unlearn(run, replace(SECOND, adaptive=True), secret).as_run()
+    assert statuses(run) == ["certified_conditional"] * 2
+    assert run.certificates[0].reasons == run.certificates[1].reasons

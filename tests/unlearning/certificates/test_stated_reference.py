@@ -191,11 +191,13 @@ def test_the_reference_says_whether_a_departing_peer_takes_part(protocol, clause
     assert unlearn(trained(3), request, protocol).certificate.reference.endswith(clause)
 
 
-def test_a_certificate_without_a_guarantee_still_shows_its_reference():
-    protocol = dfl.AtPeer(method=RetrainMethod())
-    claim = unlearn(trained(3), REQUEST, protocol).certificate
-    assert claim.status == "heuristic"
-    assert f"nominal reference: {EMPTY_POSITIONS}" in claim.to_text()
+def test_a_method_at_one_of_two_peers_has_only_a_nominal_reference():
+    data = PeerData.from_tensors([(X[0], Y), (X[1, :7], Y[:7])], (X[2], Y))
+    run = simulate("path", data, "logistic", rounds=4)
+    protocol = dfl.AtPeer(method=RetrainMethod(recipe=TrainingRecipe(epochs=1)))
+    claim = unlearn(run, ForgetRequest.samples(1, [2, 5]), protocol).certificate
+    assert claim.status == "heuristic"  # the other peer keeps what it has learned
+    assert f"nominal reference: {OWN_RECIPE}" in claim.to_text()
 
 
 def test_a_stored_certificate_keeps_the_wording_of_its_reference():

@@ -191,3 +191,15 @@ def test_retraining_covers_an_adaptive_request_only_conditionally(tmp_path):
     run = served(run, (adaptive, "retrain"), (LATER, "retrain"))
     line = first_line(run, tmp_path / "run")
     assert line.endswith("covered by the retraining of r1 (certified conditional)")
+
+
+@pytest.mark.parametrize("status", ["heuristic", "pending"])
+def test_retraining_without_a_guarantee_covers_nothing(status, tmp_path):
+    if status == "pending":
+        run = with_departures(with_a_rare_class(num_classes=3))
+    else:
+        run = dfl.simulate("ring", with_a_rare_class(), "logistic", rounds=4)
+    first = ForgetRequest.samples(OWNER, [7, 9])
+    run = served(run, (first, "newton-fisher"), (PEER, "retrain"))
+    assert [claim.status for claim in run.certificates] == ["certified", status]
+    assert first_line(run, tmp_path / "run").endswith("certified, by newton-fisher")
