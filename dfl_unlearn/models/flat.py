@@ -525,6 +525,14 @@ class FlatModel:
         """Return the SHA-256 of how a language model frames a question; else None."""
         return None
 
+    def differs_from_0_6(self) -> bool:
+        """Return whether 0.6.0 gave a language model other prompts or weights."""
+        return False
+
+    def with_inputs_of_0_6(self) -> "FlatModel":
+        """Return the model with the prompts and the adapter that 0.6.0 gave it."""
+        return self
+
     def with_inputs_of_0_5(self) -> "FlatModel":
         """Return the model with the inputs that versions up to 0.5.0 gave it."""
         return self
