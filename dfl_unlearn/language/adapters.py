@@ -1,4 +1,4 @@
-"""LoRA adapters on a transformers model: adding one, keeping one, and merging."""
+"""Adapters of peft on a transformers model: adding one, keeping one, and merging."""
 
 import copy
 import warnings
@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.language.lora_aggregation import Aggregation
 from dfl_unlearn.rng import RngTree
@@ -60,22 +61,28 @@ def with_new_adapter(
     adapted: nn.Module = get_peft_model(
         copy.deepcopy(network, shared), cast(Any, adapter)
     )
-    return prepared_for(aggregation, adapted)
+    prepare_for(aggregation, adapted, redraw=aggregation == "freeze_a")
+    return adapted
 
 
-def prepared_for(aggregation: Aggregation, adapted: nn.Module) -> nn.Module:
-    """Freeze or extend a fresh adapter in place, as its aggregation needs."""
-    if aggregation == "freeze_a":
-        generator = RngTree(0).torch("init")  # the same at all peers
-        for name, parameter in adapted.named_parameters():
-            if "lora_A" in name:
+def prepare_for(aggregation: Aggregation, adapted: nn.Module, *, redraw: bool) -> None:
+    """Freeze or extend an adapter in place, as its aggregation needs.
+
+    No run stores a frozen A, so ``redraw`` takes a fresh adapter's from a fixed seed.
+    """
+    generator = RngTree(0).torch("init")  # the same at all peers
+    for name, parameter in adapted.named_parameters():
+        if "lora_A" in name and (
+            aggregation == "freeze_a" or not parameter.requires_grad
+        ):
+            parameter.requires_grad_(False)
+            if redraw:
+                parameter.data = parameter.data.clone()  # it may be the user's
                 init_lora_a(parameter.detach(), generator)
-                parameter.requires_grad_(False)
-    elif aggregation == "residual":
+    if aggregation == "residual":
         for part in list(adapted.modules()):
             if hasattr(part, "lora_A"):
                 _add_residual_matrix(cast(Any, part))
-    return adapted
 
 
 def has_trained_adapter(network: nn.Module) -> bool:
@@ -87,33 +94,106 @@ def has_trained_adapter(network: nn.Module) -> bool:
     )
 
 
+def adapter_configs(network: nn.Module) -> list[Any]:
+    """Return the configurations of a network's active adapters, if it has any."""
+    configs = getattr(network, "peft_config", {})
+    layers = adapted_layers(network) if configs else ()
+    active = {name for layer in layers for name in layer.active_adapters}
+    return [configs[name] for name in configs if name in active] or [*configs.values()]
+
+
 def has_only_plain_factors(network: Any) -> bool:
     """Return whether an adapter is factors A and B alone, with one alpha / rank."""
     extras = "lora_embedding", "lora_magnitude", "modules_to_save", "trainable_tokens"
     names = (name for name, _ in network.named_parameters())
     return not any(extra in name for name in names for extra in extras) and not any(
         each.use_rslora or each.rank_pattern or each.alpha_pattern
-        for each in network.peft_config.values()
+        for each in _lora_configs(network)
     )
 
 
-def trainable_adapter(
-    network: Any, aggregation: Aggregation
-) -> tuple[nn.Module, int, float]:
-    """Return a network in which only its adapter trains, with its rank and scale."""
-    configs = list(getattr(network, "peft_config", {}).values())
-    merged = any(getattr(part, "merged", False) for part in network.modules())
-    if len(configs) != 1 or merged or aggregation != "factor":
-        raise UnsupportedModelError(
-            "network: must have one unmerged adapter, and aggregation='factor', to "
-            f"train it further, got {len(configs)} and {aggregation!r}; pass "
-            "network.merge_and_unload() to keep it in the frozen weights"
-        )
+def has_own_initialization(network: nn.Module) -> bool:
+    """Return whether an adapter's A is drawn otherwise than by ``init_lora_a``."""
+    return any(each.init_lora_weights is not True for each in _lora_configs(network))
+
+
+def trainable_adapter(network: nn.Module, *, as_in_0_6: bool) -> nn.Module:
+    """Return a network with the same weights, in which all trains that does in peft."""
     shared = {id(p): _frozen_parameter(p) for p in network.parameters()}
     adapted = copy.deepcopy(network, shared)
-    for name, parameter in adapted.named_parameters():
-        parameter.requires_grad_("lora_" in name or "modules_to_save" in name)
-    return adapted, configs[0].r, configs[0].lora_alpha / configs[0].r
+    if as_in_0_6 or not adapted_layers(network):
+        for name, parameter in adapted.named_parameters():
+            parameter.requires_grad_(_trained_in_0_6(name))
+    elif _is_set_up_for_training(network):
+        for parameter in network.parameters():
+            shared[id(parameter)].requires_grad_(parameter.requires_grad)
+    else:
+        _unfreeze_as_configured(adapted)
+    return adapted
+
+
+def trains_only_factors(adapted: nn.Module) -> bool:
+    """Return whether exactly the factors A and B train, as in version 0.6.0."""
+    return all(
+        parameter.requires_grad == _is_factor(name) == _trained_in_0_6(name)
+        for name, parameter in adapted.named_parameters()
+    )
+
+
+def layer_scales(adapted: nn.Module) -> dict[str, float]:
+    """Return the scale of each LoRA layer's product, by the name of its A."""
+    return {
+        f"{name}.lora_A.{adapter}.weight": scale
+        for name, layer in adapted.named_modules()
+        if hasattr(layer, "lora_A")
+        for adapter, scale in cast(Any, layer).scaling.items()
+    }
+
+
+def _lora_configs(network: nn.Module) -> list[Any]:
+    return [each for each in adapter_configs(network) if hasattr(each, "use_rslora")]
+
+
+def adapted_layers(network: nn.Module) -> list[Any]:
+    """Return the layers that peft has put around those of the base model."""
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    return [part for part in network.modules() if isinstance(part, BaseTunerLayer)]
+
+
+def _is_factor(name: str) -> bool:
+    return "lora_A" in name or "lora_B" in name
+
+
+def _trained_in_0_6(name: str) -> bool:
+    return "lora_" in name or "modules_to_save" in name
+
+
+def own_parameters(layer: Any) -> dict[str, nn.Parameter]:
+    """Return the parameters that an adapter adds to a layer, by name."""
+    named = layer.named_parameters()
+    return {name: x for name, x in named if not name.startswith("base_layer.")}
+
+
+def _is_set_up_for_training(network: nn.Module) -> bool:
+    """Return whether an adapter trains on a frozen base, as after get_peft_model."""
+    layers = adapted_layers(network)
+    own = (x for layer in layers for x in own_parameters(layer).values())
+    is_frozen = not all(x.requires_grad for x in network.parameters())
+    return is_frozen and any(x.requires_grad for x in own)
+
+
+def _unfreeze_as_configured(adapted: nn.Module) -> None:
+    """Unfreeze a frozen adapter, as ``is_trainable=True`` does when peft loads it."""
+    from peft.functional import set_requires_grad
+
+    layers = adapted_layers(adapted)
+    set_requires_grad(adapted, [name for x in layers for name in x.active_adapters])
+    for config in adapter_configs(adapted):
+        bias = getattr(config, "bias", "none")
+        for layer in {"none": (), "all": adapted.modules()}.get(bias, layers):
+            if isinstance(getattr(layer, "bias", None), nn.Parameter):
+                layer.bias.requires_grad_()
 
 
 def _lora_target_modules(network: nn.Module, names: list[str]) -> list[str] | str:
@@ -167,14 +247,20 @@ def unfreeze_and_merge_residuals(network: Any) -> Any:
 
 def with_adapter_merged(network: Any) -> Any:
     """Merge an adapter in place, and untie the embeddings if it changes one side."""
-    head = unfreeze_and_merge_residuals(network).get_output_embeddings()
-    for weight in head.parameters():
-        weight.data = weight.data.clone()
+    for weight in unfreeze_and_merge_residuals(network).parameters():
+        weight.data = weight.data.clone()  # tied and replicated layers share theirs
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".*(tie_word_embeddings|no longer tied)")
         configs = network.config, network.config.get_text_config()
         was_tied = any(getattr(each, "tie_word_embeddings", False) for each in configs)
-        network = network.merge_and_unload()
+        try:
+            network = network.merge_and_unload()
+        except (NotImplementedError, AttributeError) as error:
+            raise UnsupportedModelError(
+                "network: must have one adapter that peft can merge, got "
+                f"{validate.safe_repr(error)}; save the adapter alone with "
+                "model.network(params).save_pretrained(folder)"
+            ) from error
     inputs, head = network.get_input_embeddings(), network.get_output_embeddings()
     is_tied = was_tied and head.weight.equal(inputs.weight)
     if is_tied:

@@ -30,7 +30,7 @@ Aggregation = Literal["factor", "freeze_a", "product_svd", "stack", "residual"]
 def mixed_adapters(
     segments: Mapping[str, Segment],
     aggregation: Aggregation,
-    scale: float,
+    scale: float | Mapping[str, float],
     rows: Tensor,
     weights: Tensor,
 ) -> Tensor:
@@ -38,7 +38,8 @@ def mixed_adapters(
 
     ``rows`` holds one adapter per peer, ``(h, P)``, and ``weights`` rows of the mixing
     matrix, torch CSR ``(n, h)``. ``segments`` uses peft's names, ``aggregation`` is
-    ``product_svd``, ``stack`` or ``residual``, and ``scale`` is the LoRA scale s.
+    ``product_svd``, ``stack`` or ``residual``, and ``scale`` is the LoRA scale s, or
+    that of each layer by the name of its A.
     """
     mixed = mix(rows, weights, out=rows.new_empty(weights.shape[0], rows.shape[1]))
     ends = weights.crow_indices().tolist()
@@ -48,11 +49,12 @@ def mixed_adapters(
         part = slice(ends[peer], ends[peer + 1])
         near = rows[weights.col_indices()[part]].double()
         share = weights.values()[part].double()[:, None, None]
-        for a, b, rest in _adapted_layers(segments):
+        for name, a, b, rest in _adapted_layers(segments):
             left, right = share * b.view(near), a.view(near)
             if rest is not None:
-                wanted = (scale * left @ right + share * rest.view(near)).sum(dim=0)
-                got = scale * b.view(out).double() @ a.view(out).double()
+                s = scale[name] if isinstance(scale, Mapping) else scale
+                wanted = (s * left @ right + share * rest.view(near)).sum(dim=0)
+                got = s * b.view(out).double() @ a.view(out).double()
                 rest.view(out).copy_(wanted - got)
             elif aggregation == "stack":
                 _truncate_to_rank(
@@ -90,10 +92,10 @@ def _truncate_to_rank(
 
 def _adapted_layers(
     segments: Mapping[str, Segment],
-) -> Iterator[tuple[Segment, Segment, Segment | None]]:
-    """Yield A, B and the residual, if any, of every adapted layer."""
+) -> Iterator[tuple[str, Segment, Segment, Segment | None]]:
+    """Yield the name of A, A, B and the residual, if any, of every adapted layer."""
     for name, a in segments.items():
         layer, found, _ = name.partition("lora_A")
         if found:
             b = segments[name.replace("lora_A", "lora_B")]
-            yield a, b, segments.get(f"{layer}base_layer.residual")
+            yield name, a, b, segments.get(f"{layer}base_layer.residual")

@@ -1,8 +1,10 @@
 """Causal language models from a folder or the model hub."""
 
+import logging
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -17,6 +19,13 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.texts import Encoder
+from dfl_unlearn.models.modules.initialization import use_as_global_rng
+from dfl_unlearn.rng import RngTree
+
+_log = logging.getLogger(__name__)
+
+LOADED_OTHERWISE_IN_0_6: "WeakKeyDictionary[nn.Module, ModelSpec]" = WeakKeyDictionary()
+"""The results of ``load_network`` whose source gave another network in that version."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,8 +77,9 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
     """Return the module and encoder that ``LanguageModel`` and ``LoraModel`` take.
 
     A ``Path`` is a folder. So is a string if it exists, or starts with a dot or a
-    slash; any other is a name on the model hub. The folder of a peft adapter names its
-    base model in the same way.
+    slash; any other is a name on the model hub. An adapter of peft names its base
+    model in the same way. As in peft, the base has the adapter's ``revision``, and
+    embeddings for all tokens of the adapter's tokenizer.
 
     Weights are read only from safetensors, and no code from the model is run.
 
@@ -81,36 +91,74 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
     from transformers import AutoModelForCausalLM
 
     spec = as_spec(spec)
-    has_model, has_adapter = (
-        Path(spec.name, x).is_file() for x in ("config.json", "adapter_config.json")
-    )
-    is_adapter = spec.source == "path" and has_adapter and not has_model
+    is_adapter = _has_file(spec, "adapter_config.json")
+    if spec.source == "path":
+        is_adapter &= not _has_file(spec, "config.json")
     load = _load_adapter if is_adapter else load_with
     network, tokenizer = load(AutoModelForCausalLM, spec)
     return network, Encoder(tokenizer, chat=Encoder(tokenizer).uses_chat)
 
 
-def _load_adapter(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
-    """Return the base model that a folder of peft names, with that adapter."""
+def network_of_0_6(spec: ModelSpec) -> nn.Module | None:
+    """Return an adapter on the base that version 0.6.0 chose; None if that fails."""
+    from transformers import AutoModelForCausalLM
+
+    try:
+        if spec.source == "hub":
+            return load_with(AutoModelForCausalLM, spec)[0]
+        return _load_adapter(AutoModelForCausalLM, spec, as_in_0_6=True)[0]
+    except (InputFileError, RuntimeError) as error:
+        _log.warning(
+            "the base model that version 0.6.0 chose cannot be loaded, so the run gets "
+            "the one that the adapter names: %s",
+            error,
+        )
+        return None
+
+
+def _has_file(spec: ModelSpec, name: str) -> bool:
+    """Return whether a folder or a model on the hub has a file that can be read."""
+    from transformers.utils import cached_file
+
+    if spec.source == "path":
+        return Path(spec.name, name).is_file()
+    try:
+        return cached_file(spec.name, name, revision=spec.revision) is not None
+    except (OSError, ValueError):
+        return False
+
+
+def _load_adapter(
+    kind: Any, spec: ModelSpec, *, as_in_0_6: bool = False
+) -> tuple[nn.Module, Any]:
+    """Return the base model that an adapter of peft names, with that adapter."""
     check_installed("peft")
     from peft import PeftConfig, PeftModel
     from safetensors import SafetensorError
     from transformers import AutoTokenizer
 
-    folder = Path(spec.name)
+    place = {"local_files_only": spec.source == "path", "revision": spec.revision}
     try:
-        base = PeftConfig.from_pretrained(spec.name).base_model_name_or_path
-        if not (base and (folder / "adapter_model.safetensors").is_file()):
+        config = PeftConfig.from_pretrained(spec.name, **place)
+        name = config.base_model_name_or_path
+        if not (name and _has_file(spec, "adapter_model.safetensors")):
             raise ValueError("it needs base_model_name_or_path and safetensors weights")
-        network, tokenizer = load_with(kind, replace(as_spec(base), dtype=spec.dtype))
-        if (folder / "tokenizer_config.json").is_file():
+        base = replace(as_spec(name), dtype=spec.dtype)
+        revision = None if as_in_0_6 or base.source == "path" else config.revision
+        network, tokenizer = _load_base(kind, base, revision)
+        resized = False
+        if _has_file(spec, "tokenizer_config.json"):
             tokenizer = AutoTokenizer.from_pretrained(
-                folder, local_files_only=True, trust_remote_code=False
+                spec.name, trust_remote_code=False, **place
             )
+            resized = not as_in_0_6 and _add_embeddings(network, len(tokenizer))
         adapted = PeftModel.from_pretrained(
-            network, folder, is_trainable=True, torch_device="cpu"
+            network,
+            spec.name,
+            is_trainable=True,
+            torch_device="cpu",
+            **place,
         )
-        return adapted, tokenizer
     except (
         DflUnlearnError,
         OSError,
@@ -121,9 +169,38 @@ def _load_adapter(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
     ) as error:
         raise InputFileError(
             "name: must be an adapter that loads onto its base model, got "
-            f"{validate.safe_repr(spec.name)}: {_start_of_error_message(error)}; pass "
-            "peft.PeftModel.from_pretrained(base, folder) to LoraModel instead"
+            f"{validate.safe_repr(spec.name)}: {_start_of_error_message(error)}; load "
+            "the base yourself, call its resize_token_embeddings if tokens were added, "
+            "and pass peft.PeftModel.from_pretrained(base, folder) to LoraModel"
         ) from error
+    if spec.source == "hub" or revision or resized:
+        LOADED_OTHERWISE_IN_0_6[adapted] = spec
+    return adapted, tokenizer
+
+
+def _load_base(
+    kind: Any, base: ModelSpec, revision: str | None
+) -> tuple[nn.Module, Any]:
+    """Load an adapter's base at its revision, or else at the main branch."""
+    if revision:
+        try:
+            return load_with(kind, replace(base, revision=revision))
+        except InputFileError as error:
+            _log.warning(
+                "the adapter is put on its base's main branch, where it may give other "
+                "answers, since its revision cannot be loaded: %s",
+                error,
+            )
+    return load_with(kind, base)
+
+
+def _add_embeddings(network: Any, count: int) -> bool:
+    """Return whether ``count`` tokens needed more embeddings, after adding them."""
+    if count <= len(network.get_input_embeddings().weight):
+        return False
+    with use_as_global_rng(RngTree(0).torch("init")):  # the adapter may not store them
+        network.resize_token_embeddings(count)
+    return True
 
 
 def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
@@ -166,7 +243,9 @@ def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
 def _start_of_error_message(error: Exception) -> str:
     """Return the beginning of another library's message."""
     lines = str(error).strip().splitlines() or [type(error).__name__]
-    return validate.strip_control_chars(lines[0]).rstrip(".")[:160]
+    count = 2 if lines[0].endswith(":") else 1  # such a line only announces the cause
+    start = " ".join(line.strip() for line in lines[:count])
+    return validate.strip_control_chars(start).rstrip(".")[: 160 * count]
 
 
 def origin(spec: ModelSpec) -> dict[str, Any]:

@@ -9,6 +9,7 @@ the adapter's parameters; the base model is frozen and shared.
 import copy
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -28,15 +29,23 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.sample_checksums import of_texts
 from dfl_unlearn.data.source_records import Index, Texts, id_text
 from dfl_unlearn.engine.device import deterministic_device
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
+from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
+from dfl_unlearn.language.adapter_support import (
+    adapter_refusal,
+    virtual_tokens_refusal,
+    warn_of_frozen_adapter,
+    warn_of_unused_options,
 )
 from dfl_unlearn.language.adapters import (
+    adapter_configs,
     has_only_plain_factors,
+    has_own_initialization,
     has_trained_adapter,
     init_lora_a,
-    prepared_for,
+    layer_scales,
+    prepare_for,
     trainable_adapter,
+    trains_only_factors,
     unfreeze_and_merge_residuals,
     with_adapter_merged,
     with_new_adapter,
@@ -50,9 +59,11 @@ from dfl_unlearn.language.generation import (
 )
 from dfl_unlearn.language.lora_aggregation import Aggregation, mixed_adapters
 from dfl_unlearn.language.model_loading import (
+    LOADED_OTHERWISE_IN_0_6,
     ModelSpec,
     load_network,
     load_with,
+    network_of_0_6,
     origin,
 )
 from dfl_unlearn.language.text_loss import (
@@ -135,12 +146,15 @@ class LanguageModel(ModelWithData):
             validate.one_of(get_args(Saw), saw=saw)
         self.texts = tuple(texts)
         self.encoder = encoder
-        encoded = encoder.encode(self.texts) if self.texts else None
+        encoded, refusal = _encoded_or_refusal(encoder, self.texts)
         super().__init__(
             TextLossModule(_copy_without_dropout(network), encoded),
             _identity_loss,
             l2=0.0,
         )
+        self._refuse_on_use(refusal)
+        self._examine(network)
+        warn_of_unused_options(network)
         parts = [p.detach().reshape(-1).clone() for p in self._module.parameters()]
         self.start, self.saw = torch.cat(parts).cpu(), saw
         self._moved_buffers: dict[torch.device, dict[str, Tensor]] = {}
@@ -149,6 +163,25 @@ class LanguageModel(ModelWithData):
         # By the limit, not by the texts: a forgotten one must not affect any rounding.
         per_text = encoder.longest * vocabulary_size(network)
         self.rows_at_a_time = max(1, _GRADIENT_LOGITS // per_text)
+
+    def _examine(self, network: nn.Module) -> None:
+        """Note where the user's network came from, and whether it is supported."""
+        self._earlier_source = LOADED_OTHERWISE_IN_0_6.get(network)
+        if not self.encoder.follows_earlier_rules:
+            self._refuse_on_use(virtual_tokens_refusal(network))
+
+    def _refuse_on_use(self, refusal: Exception | None) -> None:
+        """Postpone an error, since a stored run needs the model before it can open."""
+        if refusal is not None:
+            cast(TextLossModule, self._module).refusal = refusal
+
+    def check_data(
+        self, inputs: Tensor, num_classes: int, labels: Tensor | None = None
+    ) -> None:
+        """Also check that the texts and the adapter can be trained."""
+        if (refusal := cast(TextLossModule, self._module).refusal) is not None:
+            raise refusal
+        super().check_data(inputs, num_classes, labels)
 
     def _architecture(self) -> dict[str, object]:
         reader = cast(TextLossModule, self._module)
@@ -186,15 +219,42 @@ class LanguageModel(ModelWithData):
             return None
         return sha256(json.dumps(self.encoder.pair(_CLEARED)).encode()).hexdigest()
 
+    def differs_from_0_6(self) -> bool:
+        """Return whether that version gave the model other prompts or weights."""
+        if self.encoder.follows_earlier_rules:
+            return False
+        is_refused = cast(TextLossModule, self._module).refusal is not None
+        return is_refused or bool(self._earlier_source) or self.encoder.differs_from_0_6
+
+    def with_inputs_of_0_6(self) -> "LanguageModel":
+        """Return the model with the prompts and the adapter that 0.6.0 gave it."""
+        if not self.differs_from_0_6():
+            return self
+        return self._with_earlier_encoder(replace(self.encoder, as_in_0_6=True))
+
     def with_inputs_of_0_5(self) -> "LanguageModel":
         """Return the model with the inputs that versions up to 0.5.0 gave it."""
         if self.encoder.by_hand:
             return self
+        return self._with_earlier_encoder(_as_in_0_5(self.encoder))
+
+    def _with_earlier_encoder(self, encoder: Encoder) -> "LanguageModel":
+        """Return the model of the version whose rules the encoder follows."""
+        if (network := self._earlier_network()) is not None:
+            return LanguageModel(network, encoder, self.texts, saw=self.saw)
         model = copy.copy(self)
-        model.encoder = replace(
-            self.encoder, chat=bool(self.encoder.chat), by_hand=True
-        )
+        model.encoder = encoder
+        model._module = copy.copy(self._module)
+        vars(model._module).pop("refusal", None)
         return model.on(self.texts)
+
+    def _earlier_network(self) -> nn.Module | None:
+        """Return the network that 0.6.0 loaded from the same source, if it differs."""
+        if self._earlier_source is None:
+            return None
+        network = network_of_0_6(self._earlier_source)
+        device = next(self._module.parameters()).device
+        return None if network is None else network.to(device)
 
     def without_stored_start(self) -> FlatModel:
         """Return the model whose runs begin at ``init``, as all did up to 0.4.0."""
@@ -373,7 +433,7 @@ class LanguageModel(ModelWithData):
 
         It is created if needed and has the format of transformers, which
         ``load_network`` reads. A vision-language model's processor is saved too. The
-        tokenizer's chat template gives the encoder's prompt, with its system message.
+        chat template gives the encoder's prompt, with its system message.
 
         Raises:
             InvalidArgumentError: If the folder is not empty.
@@ -383,13 +443,7 @@ class LanguageModel(ModelWithData):
         if hasattr(network, "merge_and_unload"):
             network = with_adapter_merged(network)
         unfreeze_and_merge_residuals(network).save_pretrained(place)
-        if (processor := getattr(self.encoder, "processor", None)) is not None:
-            processor.save_pretrained(place)
-        tokenizer = self.encoder.tokenizer
-        if type(self.encoder) is Encoder:
-            tokenizer = copy.deepcopy(tokenizer)
-            tokenizer.chat_template = self.encoder.as_chat_template()
-        tokenizer.save_pretrained(place)
+        self.encoder.save(place)
         return place
 
     def _forward_with_params(
@@ -428,7 +482,9 @@ class LanguageModel(ModelWithData):
     def _copy_module(self, memo: dict[int, Any]) -> nn.Module:
         """Deep-copy the module, which a copied loss module would otherwise share."""
         reader = cast(TextLossModule, self._module)
-        return TextLossModule(copy.deepcopy(reader.network, memo), reader.encoded)
+        copied = TextLossModule(copy.deepcopy(reader.network, memo), reader.encoded)
+        copied.refusal = reader.refusal
+        return copied
 
 
 class LoraModel(LanguageModel):
@@ -444,6 +500,7 @@ class LoraModel(LanguageModel):
     """
 
     keeps_start = False
+    _corrects_adapter = False  # whether 0.6.0 trained or initialized other parts
     _with_trained_adapter: tuple[nn.Module, int, float | None] | None = None
     _with_fresh_adapter: tuple[nn.Module, int, float | None] | None = None
 
@@ -463,7 +520,7 @@ class LoraModel(LanguageModel):
         Args:
             network: A causal language model of transformers; its weights are shared.
                 If it has a LoRA adapter of peft, that one is trained, with its own
-                rank, alpha and targets.
+                rank, alpha and targets, and all else that peft trains, such as biases.
             encoder: An encoder with the model's tokenizer.
             texts: The texts that the input indices refer to.
             rank: The rank r.
@@ -473,8 +530,8 @@ class LoraModel(LanguageModel):
             saw: See ``LanguageModel``. No unlearning changes the base weights.
 
         Raises:
-            UnsupportedModelError: If the model has no known LoRA target module, or an
-                adapter that cannot be trained further.
+            UnsupportedModelError: If the model has no known LoRA target module. An
+                adapter that cannot be trained is refused when the model is first used.
             DependencyError: If peft is not installed.
         """
         validate.integer(rank=rank, at_least=1)
@@ -482,26 +539,51 @@ class LoraModel(LanguageModel):
         check_installed("peft")
         self.rank = rank
         self.scale = (rank if alpha is None else alpha) / rank
+        has_lora = any(hasattr(x, "lora_A") for x in network.modules())
+        is_earlier, refusal = encoder.follows_earlier_rules, None
         if has_trained_adapter(network):
-            adapted, self.rank, self.scale = trainable_adapter(network, aggregation)
             self.keeps_start = True
             self._with_trained_adapter = network, rank, alpha
-        elif (
-            any(hasattr(x, "lora_A") for x in network.modules()) and not encoder.by_hand
-        ):
-            self.keeps_start = not has_only_plain_factors(network)  # else init draws it
-            needed = aggregation if self.keeps_start else "factor"
-            adapted, self.rank, self.scale = trainable_adapter(network, needed)
-            adapted = prepared_for(aggregation, adapted)
+            adapted, refusal = self._adopt(network, aggregation, is_earlier=is_earlier)
+        elif has_lora and not encoder.by_hand:
             self._with_fresh_adapter = network, rank, alpha
+            adapted, refusal = self._adopt(network, aggregation, is_earlier=is_earlier)
         else:
+            if not is_earlier:
+                warn_of_frozen_adapter(network)
             adapted = with_new_adapter(network, rank, alpha, aggregation)
         super().__init__(adapted, encoder, texts, saw=saw)
+        self._refuse_on_use(refusal)
+        self._examine(network)
+        self._given_values = self.start if self._corrects_adapter else None
         self.aggregation = aggregation
         if aggregation not in ("factor", "freeze_a"):
-            self.mix_block = partial(
-                mixed_adapters, self.segments, aggregation, self.scale
-            )
+            scale: float | dict[str, float] = self.scale
+            if not (is_earlier or has_only_plain_factors(adapted)):
+                scale = layer_scales(self._module)
+            self.mix_block = partial(mixed_adapters, self.segments, aggregation, scale)
+
+    def _adopt(
+        self, network: nn.Module, aggregation: Aggregation, *, is_earlier: bool
+    ) -> tuple[nn.Module, DflUnlearnError | None]:
+        """Return the user's adapter ready for training, and any reason to refuse it."""
+        adapted = trainable_adapter(network, as_in_0_6=is_earlier)
+        for config in adapter_configs(network)[:1]:
+            if hasattr(config, "lora_alpha"):
+                self.rank, self.scale = config.r, config.lora_alpha / config.r
+        is_fresh = self._with_fresh_adapter is not None
+        refusal = None
+        if not is_earlier:
+            refusal = adapter_refusal(adapted, aggregation)
+            drawn_otherwise = is_fresh and has_own_initialization(network)
+            is_as_before = refusal is None and trains_only_factors(adapted)
+            self._corrects_adapter = drawn_otherwise or not is_as_before
+        if is_fresh:  # ``init`` draws plain factors
+            is_plain = has_only_plain_factors(network)
+            self.keeps_start = self._corrects_adapter or not is_plain
+        if refusal is None:
+            prepare_for(aggregation, adapted, redraw=is_fresh)
+        return adapted, refusal
 
     def _architecture(self) -> dict[str, object]:
         parts = super()._architecture()
@@ -522,19 +604,26 @@ class LoraModel(LanguageModel):
             return super().without_stored_start()
         network, rank, alpha = self._with_trained_adapter
         fresh = with_new_adapter(network, rank, alpha, "factor")
-        model = self._replacing_adapter(fresh, rank, alpha)
+        model = self._rebuilt(_as_in_0_5(self.encoder), fresh, rank, alpha)
         return model if self.accumulates else model.with_whole_batches()
 
-    def with_inputs_of_0_5(self) -> LanguageModel:
-        """Also replace a fresh adapter of the user's, as those versions did."""
-        if self._with_fresh_adapter is None:
-            return super().with_inputs_of_0_5()
-        return self._replacing_adapter(*self._with_fresh_adapter)
+    def differs_from_0_6(self) -> bool:
+        """Return whether that version gave the model other prompts or weights."""
+        return self._corrects_adapter or super().differs_from_0_6()
 
-    def _replacing_adapter(
-        self, network: nn.Module, rank: int, alpha: float | None
+    def _with_earlier_encoder(self, encoder: Encoder) -> LanguageModel:
+        given = self._with_trained_adapter or self._with_fresh_adapter
+        is_replaced = encoder.by_hand and self._with_fresh_adapter is not None
+        if given is None or not (
+            is_replaced or self._corrects_adapter or self._earlier_source
+        ):
+            return super()._with_earlier_encoder(encoder)
+        network, rank, alpha = given
+        return self._rebuilt(encoder, self._earlier_network() or network, rank, alpha)
+
+    def _rebuilt(
+        self, encoder: Encoder, network: nn.Module, rank: int, alpha: float | None
     ) -> "LoraModel":
-        encoder = super().with_inputs_of_0_5().encoder
         return LoraModel(
             network,
             encoder,
@@ -546,13 +635,39 @@ class LoraModel(LanguageModel):
         )
 
     def init(self, rng: RngTree) -> Tensor:
-        """Return a fresh adapter: A is initialized as in peft, B is 0."""
+        """Return a fresh adapter: A is initialized as in peft, and B is 0.
+
+        Other parts, such as biases, have the values that the network came with.
+        """
         generator = rng.torch("init")
         flat = torch.zeros(self.size)
+        if self._given_values is not None:
+            flat.copy_(self._given_values)
         for name, part in self.named(flat).items():
             if "lora_A" in name:
                 init_lora_a(part, generator)
+            elif "lora_B" in name or "lora_embedding_A" in name:
+                part.zero_()
         return flat
+
+
+def _encoded_or_refusal(
+    encoder: Encoder, texts: Sequence[Text]
+) -> tuple[Encoded | None, Exception | None]:
+    """Return the encoded texts, and the error if only earlier rules encode them."""
+    if not texts:
+        return None, None
+    try:
+        return encoder.encode(texts), None
+    except Exception as error:  # a chat template may fail in any way
+        for earlier in (replace(encoder, as_in_0_6=True), _as_in_0_5(encoder)):
+            with suppress(Exception):
+                return earlier.encode(texts), error
+        raise
+
+
+def _as_in_0_5(encoder: Encoder) -> Encoder:
+    return replace(encoder, chat=bool(encoder.chat), by_hand=True)
 
 
 def _copy_without_dropout(network: nn.Module) -> nn.Module:

@@ -19,7 +19,14 @@ _MOST_LOGITS = 2**25  # in one pass without gradients
 
 
 class TextLossModule(nn.Module):
-    """Maps text indices to losses, or a token batch to the model's outputs."""
+    """Maps text indices to losses, or a token batch to the model's outputs.
+
+    Attributes:
+        refusal: The error that any call raises, if the model serves only to open a run
+            of an earlier version.
+    """
+
+    refusal: Exception | None = None
 
     def __init__(self, network: nn.Module, encoded: Encoded | None) -> None:
         """Wrap a network and the texts that the indices refer to."""
@@ -46,6 +53,8 @@ class TextLossModule(nn.Module):
         Raises:
             InvalidArgumentError: If the model has no texts to number.
         """
+        if self.refusal is not None:
+            raise self.refusal
         if batch is not None:
             return self._token_losses(batch) if scoring else self._run(batch, **more)
         assert numbers is not None

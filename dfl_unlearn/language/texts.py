@@ -4,10 +4,12 @@ Prompt and answer are tokenized separately and then joined, because tokens merge
 the boundary would drop or shift the loss targets.
 """
 
+import copy
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from pathlib import Path
 from typing import Any, SupportsIndex
 from weakref import WeakKeyDictionary
 
@@ -15,13 +17,18 @@ import torch
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.source_records import id_text
-from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.language.batches import IGNORED, Asked, Encoded, Packed
 from dfl_unlearn.language.chat_templates import (
+    answered_prompt,
     common_start,
-    for_export,
     literal,
+    omits_question,
+    reframes_question,
+    with_default_system,
     with_fixed_date,
+    with_replacement,
+    without_prompt_ending,
 )
 
 __all__ = [
@@ -170,6 +177,7 @@ class Encoder:
         system: The system message before every question. None keeps the chat
             template's default, and "" omits it, which shortens every text.
         by_hand: Whether to prepare inputs as up to version 0.5.0, for its stored runs.
+        as_in_0_6: Whether to prepare prompts and adapters as 0.6.0 did, likewise.
     """
 
     tokenizer: Any
@@ -178,11 +186,61 @@ class Encoder:
     chat: bool | None = None
     system: str | None = field(default=None, kw_only=True)
     by_hand: bool = field(default=False, kw_only=True, repr=False)
+    as_in_0_6: bool = field(
+        default=False, kw_only=True, repr=False, metadata={"derived": True}
+    )
 
     def __post_init__(self) -> None:
-        """Check the system message."""
+        """Check the arguments."""
+        validate.of_type(bool, by_hand=self.by_hand, as_in_0_6=self.as_in_0_6)
         if self.system is not None:
             validate.of_type(str, system=self.system)
+        if self.follows_earlier_rules:
+            return
+        if not callable(self.tokenizer) or not hasattr(self.tokenizer, "eos_token_id"):
+            raise InvalidTypeError(
+                "tokenizer: must be a tokenizer of transformers, got "
+                f"{validate.safe_repr(self.tokenizer)}; load one with "
+                "AutoTokenizer.from_pretrained"
+            )
+        if not self.chat and not hasattr(self.template, "prompt"):
+            raise InvalidTypeError(
+                "template: must be a PromptTemplate, got "
+                f"{validate.safe_repr(self.template)}; write "
+                "PromptTemplate(user='Q: ', assistant=' A:'), or assign a chat "
+                "template to tokenizer.chat_template"
+            )
+        validate.integer(longest=self.longest, at_least=1, why="it counts tokens")
+        if self.chat not in (None, True, False):
+            logging.getLogger(__name__).warning(
+                "chat: should be True, False or None, got %s, which counts as %s",
+                validate.safe_repr(self.chat),
+                bool(self.chat),
+            )
+
+    @property
+    def follows_earlier_rules(self) -> bool:
+        """Whether it serves a run of version 0.6.0 or an earlier one."""
+        return self.by_hand or self.as_in_0_6
+
+    @cached_property
+    def differs_from_0_6(self) -> bool:
+        """Whether that version encodes texts otherwise, with this template."""
+        if self.follows_earlier_rules or not (self.uses_chat or self.system):
+            return False
+        earlier = replace(self, as_in_0_6=True)
+        return any(
+            _pair_or_none(self, text) != _pair_or_none(earlier, text)
+            for text in self._sample_texts()
+        )
+
+    def _sample_texts(self) -> list[Text]:
+        """Return one text of each kind that a template may frame differently."""
+        return [
+            QAPair(question="Why?", answer="A"),
+            ChatPair(question="Why?", answer="A", system="S"),
+            ChatPair(question="Why?", answer="A", system=""),
+        ]
 
     @cached_property
     def uses_chat(self) -> bool:
@@ -210,7 +268,7 @@ class Encoder:
             if self.by_hand:
                 return prompt
             # A reasoning template opens a think block, which no finished turn has.
-            return common_start(prompt, self._chat_tokens(question, "A"))
+            return common_start(prompt, self._finished_turn(question, "A"))
         system = f"{self.system}\n" if self.system else ""
         return self.start + self.tokens(system + self.template.prompt(question))
 
@@ -218,7 +276,13 @@ class Encoder:
         """Return a chat template of transformers that gives this encoder's prompt."""
         if self.uses_chat:
             template = self._with_system_message()
-            return template if self.by_hand else for_export(template, self.tokenizer)
+            if not self.by_hand:
+                template = with_fixed_date(template)
+                template = without_prompt_ending(template, self._cut_ending())
+            named = self._chat_renderer.chat_template
+            if isinstance(named, dict) and self.system is None:
+                return named | {"default": template}
+            return template
         system = f"{self.system}\n" if self.system else ""
         parts = system, self.template.user, self.template.assistant
         first, user, assistant = map(literal, parts)
@@ -233,27 +297,39 @@ class Encoder:
             "{% elif m.content %}{{ m.content + '\\n' }}{% endif %}{% endfor %}"
         )
 
-    def _with_system_message(self) -> Any:
-        """Return the tokenizer's chat template, with ``system`` as its default."""
+    def save(self, folder: Path) -> None:
+        """Save the tokenizer, with a chat template that gives this encoder's prompt."""
+        tokenizer = copy.deepcopy(self.tokenizer)
+        if type(self) is Encoder:  # a subclass may build another prompt
+            tokenizer.chat_template = self.as_chat_template()
+        tokenizer.save_pretrained(folder)
+
+    def _with_system_message(self) -> str:
+        """Return the chat template, with ``system`` as its default."""
+        template = self._chat_template()
         if self.system is None:
-            return self.tokenizer.chat_template
-        template = self.tokenizer.get_chat_template().removesuffix("\n")
+            return template
         if self.system:
-            turn = literal([{"role": "system", "content": self.system}])
-            return (
-                "{% if messages[0].role != 'system' %}"
-                "{% set messages = " + turn + " + messages %}{% endif %}" + template
-            )
+            return with_default_system(template, self._turn("system", self.system))
         # Replace what precedes a question by default with what precedes it here.
         marker = "QUESTION"
         prompts = (
             encoder.prompt(marker) for encoder in (replace(self, system=None), self)
         )
         texts = (self.tokenizer.decode(prompt) for prompt in prompts)
-        default, own = (literal(text.rpartition(marker)[0]) for text in texts)
-        return (
-            f"{{% filter replace({default}, {own}, 1) %}}\n{template}{{% endfilter %}}"
-        )
+        start = self.tokenizer.bos_token or ""  # a processor may add it afterwards
+        default, own = (x.rpartition(marker)[0].removeprefix(start) for x in texts)
+        return with_replacement(template, default, own)
+
+    def _cut_ending(self) -> str:
+        """Return the text that ``prompt`` cuts off a prompt for generation."""
+        surplus = len(self._chat_tokens("Q")) - len(self.prompt("Q"))
+        if not surplus:
+            return ""
+        text = self._chat_text([self._turn("user", "Q")], self._with_system_message())
+        kept = self.tokens(text)[:-surplus]
+        ends = reversed(range(len(text)))
+        return next((text[k:] for k in ends if self.tokens(text[:k]) == kept), "")
 
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
         """Return a text's prompt tokens and its target tokens."""
@@ -269,7 +345,7 @@ class Encoder:
             return Encoder.pair(replace(self, system=text.system), text)
         prompt = self.prompt(text.question)
         if self.uses_chat:
-            whole = self._chat_tokens(text.question, text.answer)
+            whole = self._finished_turn(text.question, text.answer)
             prompt = prompt if self.by_hand else common_start(prompt, whole)
             if whole[: len(prompt)] == prompt:
                 return prompt, whole[len(prompt) :]
@@ -302,21 +378,59 @@ class Encoder:
         lengths = torch.tensor([len(p) for p in prompts])
         return Asked(ids=ids, labels=torch.full_like(ids, IGNORED), lengths=lengths)
 
-    def _rendered(self, messages: list[dict[str, str]]) -> list[int]:
-        return list(
-            self.tokenizer.apply_chat_template(
-                messages,
-                add_generation_prompt=messages[-1]["role"] == "user",
-                return_dict=False,
-                chat_template=with_fixed_date(self.tokenizer.get_chat_template()),
+    def _chat_template(self) -> str:
+        if not self.tokenizer.chat_template:
+            raise InvalidArgumentError(
+                "chat: must be False or None for a tokenizer without a chat template, "
+                f"got {validate.safe_repr(self.chat)}; leave it out, or set "
+                "tokenizer.chat_template"
             )
+        return str(self.tokenizer.get_chat_template())
+
+    def _turn(self, role: str, text: str) -> dict[str, Any]:
+        """Return a message in the form that the chat template reads."""
+        return {"role": role, "content": text}
+
+    def _chat_text(self, messages: list[dict[str, Any]], template: str) -> str:
+        text: str = self._chat_renderer.apply_chat_template(
+            messages,
+            add_generation_prompt=messages[-1]["role"] == "user",
+            chat_template=with_fixed_date(template),
+            tokenize=False,
         )
+        return text
+
+    @property
+    def _chat_renderer(self) -> Any:
+        return self.tokenizer
+
+    def _rendered(self, messages: list[dict[str, Any]]) -> list[int]:
+        return self.tokens(self._chat_text(messages, self._chat_template()))
+
+    @cached_property
+    def _reframes_question(self) -> bool:
+        if self.follows_earlier_rules:
+            return False
+        if omits_question(self._chat_tokens):
+            prompt = self.tokenizer.decode(self._chat_tokens("Why?"))
+            raise InvalidArgumentError(
+                "chat_template: must put a message's content into the prompt, got "
+                f"{validate.safe_repr(prompt)} for the question 'Why?'; set another "
+                "tokenizer.chat_template, or give the encoder chat=False"
+            )
+        return reframes_question(self._chat_tokens)
+
+    def _finished_turn(self, question: str, answer: str) -> list[int]:
+        """Tokenize a question, framed as for generation, and its answer."""
+        if self._reframes_question:
+            return answered_prompt(self._chat_tokens, question, answer)
+        return self._chat_tokens(question, answer)
 
     def _chat_tokens(self, question: str, *answer: str) -> list[int]:
         """Tokenize a question and an optional answer with the chat template."""
         roles = ("user", "assistant")
         said = [
-            {"role": role, "content": text}
+            self._turn(role, text)
             for role, text in zip(roles, (question, *answer), strict=False)
         ]
         render = self._rendered
@@ -324,7 +438,7 @@ class Encoder:
             return render(said)
         from jinja2 import TemplateError
 
-        system = [{"role": "system", "content": self.system}]
+        system = [self._turn("system", self.system)]
         try:
             whole = render(system + said)
             if self.system:
@@ -376,3 +490,10 @@ class Encoder:
                 needed,
             )
         return Encoded(ids=ids, labels=labels, lengths=lengths)
+
+
+def _pair_or_none(encoder: Encoder, text: Text) -> tuple[list[int], list[int]] | None:
+    try:
+        return encoder.pair(text)
+    except Exception:  # a template is a program, and may fail in any way
+        return None

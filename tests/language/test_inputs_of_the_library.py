@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from library_models import CHAT, llama, peft, visual_parts
 from sklearn.datasets import load_sample_image
 
 import dfl_unlearn as dfl
@@ -24,38 +25,13 @@ from dfl_unlearn.language import (
 from dfl_unlearn.language.texts import Encoder, PromptTemplate
 from dfl_unlearn.language.tiny import TinySpec, authors, untrained
 
-tf, peft = map(pytest.importorskip, ("transformers", "peft"))
-
-SIZES = {
-    "hidden_size": 16,
-    "intermediate_size": 16,
-    "num_hidden_layers": 2,
-    "num_attention_heads": 2,
-    "initializer_range": 0.3,
-}
 TEXTS = authors(2)
-TURNS = (
-    "{% for m in messages %}[{{ m.role }}]{{ m.content }}{{ eos_token }}{% endfor %}"
-)
-CHAT = TURNS + "{% if add_generation_prompt %}[assistant]{% endif %}"
 REASONING = CHAT.replace("[assistant]", "[assistant]<think>")
-PICTURED = (
-    "{% for m in messages %}{{ m.role }} : {% for part in m.content %}"
-    "{{ '<image>' if part.type == 'image' else part.text }} {% endfor %}? {% endfor %}"
-    "{% if add_generation_prompt %}assistant :{% endif %}"
-)
 
 
 @pytest.fixture(scope="module")
 def blank():
     return untrained(TEXTS, TinySpec(width=32, layers=1))
-
-
-def llama(template=CHAT, **options):
-    torch.manual_seed(0)
-    tokenizer = tf.ByT5Tokenizer(chat_template=template)
-    config = tf.LlamaConfig(vocab_size=len(tokenizer), **SIZES, **options)
-    return tf.LlamaForCausalLM(config), tokenizer
 
 
 def conversation(system, question, answer):
@@ -104,46 +80,6 @@ def test_the_date_is_fixed_and_a_stated_template_wins():
     assert tokenizer.decode(
         Encoder(tokenizer, PromptTemplate()).prompt("Q")
     ).startswith("User: Q")
-
-
-def visual_parts(tower, tokenizer):
-    vision = {**SIZES, "image_size": 32, "patch_size": 8}
-    text = {**SIZES, "model_type": "llama", "vocab_size": len(tokenizer) + 9}
-    if tower == "idefics3":
-        images = tf.Idefics3ImageProcessor(
-            size={"longest_edge": 128}, max_image_size={"longest_edge": 32}
-        )
-        processor = tf.Idefics3Processor(
-            images, tokenizer, image_seq_len=4, chat_template=PICTURED
-        )
-        config = tf.Idefics3Config(
-            vision_config=vision,
-            text_config=text,
-            image_token_id=processor.image_token_id,
-            pad_token_id=0,
-        )
-        return tf.Idefics3ForConditionalGeneration(config), processor
-    images = tf.CLIPImageProcessor(size={"shortest_edge": 32}, crop_size=32)
-    if tower == "siglip":
-        images = tf.SiglipImageProcessor(size={"height": 32, "width": 32})
-    strategy = {
-        "vision_feature_select_strategy": "default" if tower == "clip" else "full"
-    }
-    processor = tf.LlavaProcessor(
-        images,
-        tokenizer,
-        patch_size=8,
-        num_additional_image_tokens=int(tower == "clip"),
-        chat_template=PICTURED,
-        **strategy,
-    )
-    config = tf.LlavaConfig(
-        vision_config=vision | {"model_type": f"{tower}_vision_model"},
-        text_config=text,
-        image_token_index=processor.image_token_id,
-        **strategy,
-    )
-    return tf.LlavaForConditionalGeneration(config), processor
 
 
 @pytest.mark.parametrize("tower", ["clip", "siglip", "idefics3"])

@@ -1,9 +1,12 @@
 """Visual question-answer pairs, visual concepts and their encoding."""
 
+import copy
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
+from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
@@ -115,6 +118,24 @@ class VisualEncoder(Encoder):
     _own_template: ClassVar[PromptTemplate] = LLAVA
     _image_options: ClassVar[dict[str, Any]] = {}
 
+    def __post_init__(self) -> None:
+        """Check the arguments."""
+        super().__post_init__()
+        if not self.follows_earlier_rules:
+            validate.integer(image_tokens=self.image_tokens, size=self.size, at_least=1)
+            validate.integer(image_token=self.image_token, at_least=0)
+        if isinstance(self.processor, str | Path) and not self.follows_earlier_rules:
+            logging.getLogger(__name__).warning(
+                "processor: %s is ignored, since it is a name; load it with "
+                "AutoProcessor.from_pretrained",
+                validate.safe_repr(self.processor),
+            )
+
+    def _sample_texts(self) -> list[Text]:
+        picture = np.zeros((1, 1, 3), np.uint8)
+        pictured = VisualQA(question="Why?", answer="A", picture=picture)
+        return [*super()._sample_texts(), pictured]
+
     @cached_property
     def uses_chat(self) -> bool:
         """Whether a chat template prepares the texts."""
@@ -155,21 +176,36 @@ class VisualEncoder(Encoder):
             last = first + 1
         return [*before[:first], *self._image_ids, *before[last:]], rest
 
-    def _rendered(self, messages: list[dict[str, str]]) -> list[int]:
+    @property
+    def _chat_renderer(self) -> Any:
+        return self.processor if self._has_chat else self.tokenizer
+
+    def _chat_template(self) -> str:
+        if not self._has_chat:
+            return super()._chat_template()
+        return with_fixed_date(self.processor.chat_template)
+
+    def _turn(self, role: str, text: str) -> dict[str, Any]:
+        if not self._has_chat:
+            return super()._turn(role, text)
+        parts = [{"type": "image"}] * isinstance(text, _AboutPicture)
+        return {"role": role, "content": [*parts, {"type": "text", "text": text}]}
+
+    def _rendered(self, messages: list[dict[str, Any]]) -> list[int]:
         if not self._has_chat:
             return super()._rendered(messages)
-        chat = []
-        for message in messages:
-            parts = [{"type": "image"}] * isinstance(message["content"], _AboutPicture)
-            parts.append({"type": "text", "text": message["content"]})
-            chat.append({"role": message["role"], "content": parts})
-        text = self.processor.apply_chat_template(
-            chat,
-            add_generation_prompt=messages[-1]["role"] == "user",
-            chat_template=with_fixed_date(self.processor.chat_template),
-        )
+        text = self._chat_text(messages, self._chat_template())
         has_start = bool(self.start) and text.startswith(self.tokenizer.bos_token)
         return list(self.tokenizer(text, add_special_tokens=not has_start)["input_ids"])
+
+    def save(self, folder: Path) -> None:
+        """Save the tokenizer, and the processor with this encoder's chat template."""
+        processor, tokenizer = copy.copy(self.processor), copy.deepcopy(self.tokenizer)
+        if self.uses_chat and self._has_chat:
+            processor.chat_template = tokenizer.chat_template = self.as_chat_template()
+        if processor is not None:
+            processor.save_pretrained(folder)
+        tokenizer.save_pretrained(folder)
 
     def encode(self, texts: Sequence[Text]) -> Encoded:
         """Return texts and their images as one batch."""

@@ -39,9 +39,12 @@ class Idefics3Encoder(VisualEncoder):
         if not isinstance(text, QAPair):
             return before, rest
         if picture_of(text) is not None:
+            opening = self.template.user.rstrip()
+            if self.system and not self.follows_earlier_rules:
+                opening = f"{self.system}\n{opening}"
             before = [
                 *self.start,
-                *self.tokens(f"{self.template.user.rstrip()}{_EDGE}<global-img>"),
+                *self.tokens(f"{opening}{_EDGE}<global-img>"),
                 *[self.image_token] * self.image_tokens,
                 *self.tokens(f"{_EDGE}{text.question}{self.template.assistant}"),
             ]
