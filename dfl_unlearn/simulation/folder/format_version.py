@@ -1,6 +1,6 @@
 """Format version of a manifest: the lowest that no released version can misread.
 
-Readers ignore unknown entries. Formats 2 to 6 signal that some entries must not be
+Readers ignore unknown entries. Formats 2 to 8 signal that some entries must not be
 ignored; without them an entry keeps its older meaning. See ``contributing/formats.md``.
 """
 
@@ -12,7 +12,7 @@ from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.trained_run import IMPORTED
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
-FORMAT = 6
+FORMAT = 8
 NEXT = "next"
 JOINS = "joins"
 """Key of the peers that joined; ``topology`` and ``data`` describe the others."""
@@ -36,6 +36,8 @@ ACCUMULATES = "accumulates_gradients"
 """Marks a language model whose large batches are split, which affects rounding."""
 LAYERS = "corrected_layers"
 """Key of a run whose adapters or instance normalization 0.3.0 would treat otherwise."""
+INPUTS_CORRECTED = "corrected_inputs"
+"""Key of a language run to which 0.6.0 would give other prompts or weights."""
 GRAPH = "graph"
 """Key of what was removed from a GNN's graph, and of the remaining graph's hash."""
 CONTENTS = "contents"
@@ -55,6 +57,8 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     if manifest.get(NEXT):  # any reader of the folder would complete this commit
         coming = _with_format_version(manifest[NEXT])
         return {**manifest, NEXT: coming, "format": coming["format"]}
+    if INPUTS_CORRECTED in manifest:
+        return {**manifest, "format": 8}
     if CONTENTS in manifest["data"]:
         return {**manifest, "format": 6}
     if GRAPH in manifest or LAYERS in manifest:
