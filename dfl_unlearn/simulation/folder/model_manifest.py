@@ -51,6 +51,7 @@ from dfl_unlearn.simulation.folder.format_version import (
     COLUMN,
     CONTENTS,
     GRAPH,
+    INPUTS_CORRECTED,
     LAYERS,
     RULES,
 )
@@ -88,7 +89,11 @@ def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
 
 def module_rules_entry(model: FlatModel) -> dict[str, Any]:
     """Return the manifest's entries for a user's module; see ``earlier_rules``."""
-    prompt = {PROMPT: digest} if (digest := model.prompt_digest()) else {}
+    prompt: dict[str, Any] = {}
+    if digest := model.prompt_digest():
+        prompt[PROMPT] = digest
+    if model.differs_from_0_6():
+        prompt[INPUTS_CORRECTED] = True
     if model.accumulates or prompt:
         return ({ACCUMULATES: True} if model.accumulates else {}) | prompt
     if not _is_custom_module(model) or model.follows_earlier_rules:
@@ -161,7 +166,7 @@ def read_model(
     elif recipe is None and LAYERS not in manifest:
         model = with_rules_of_0_3(model, data)
     if isinstance(model, FlatModel):
-        model = _with_stored_prompt(model, manifest.get(PROMPT))
+        model = _with_stored_prompt(model, manifest)
     model = with_column_targets(model, manifest.get(COLUMN, ()))
     if recipe is not None and recipe["use"] == NAME:
         found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
@@ -188,10 +193,12 @@ def read_model(
     return found.starting_from(start["params"], saw=saw)
 
 
-def _with_stored_prompt(model: FlatModel, stored: str | None) -> FlatModel:
-    if stored is None:
+def _with_stored_prompt(model: FlatModel, manifest: Mapping[str, Any]) -> FlatModel:
+    if PROMPT not in manifest:
         return model.with_inputs_of_0_5()
-    if model.prompt_digest() != stored:
+    if INPUTS_CORRECTED not in manifest:
+        model = model.with_inputs_of_0_6()
+    if model.prompt_digest() != manifest[PROMPT]:
         raise DataMismatchError(
             "model: must have the run's prompt, got other tokens around a question; "
             "pass the tokenizer, template and system message of its training"
