@@ -48,6 +48,7 @@ from dfl_unlearn.topology.load_and_save import load_topology
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_4,
     VERSION_0_5,
+    VERSION_0_6,
     active_release,
     uses_algorithms_of_0_3,
 )
@@ -88,6 +89,8 @@ def build_parts(
             given = with_rules_of_0_3(with_column_targets(given, ()), data)
         if active_release() <= VERSION_0_5 and isinstance(given, FlatModel):
             given = given.with_inputs_of_0_5()
+        elif active_release() <= VERSION_0_6 and isinstance(given, FlatModel):
+            given = given.with_inputs_of_0_6()
         if active_release() <= VERSION_0_4 and isinstance(given, FlatModel):
             given = given.without_stored_start().with_whole_batches()
         data = float_labels_to_classes(given, data)

@@ -7,6 +7,7 @@ import copy
 import logging
 import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain, product
@@ -180,7 +181,11 @@ def _released_digests(held: object, draws: Iterable[Tensor] = ()) -> Iterator[st
 
     They hashed a model's initial weights; ``draws`` are those of other processors.
     """
-    held = held.with_inputs_of_0_5() if isinstance(held, FlatModel) else held
+    if isinstance(held, FlatModel):
+        if held.differs_from_0_6():
+            with suppress(ValueError):  # that version may have failed on its texts
+                yield _digest(held.with_inputs_of_0_6())
+        held = held.with_inputs_of_0_5()
     for start in chain([None], draws):
         yield _digest(held, StructureDigester, start)
         earlier = held.without_stored_start() if isinstance(held, FlatModel) else held
