@@ -118,7 +118,7 @@ def network_of_0_6(spec: ModelSpec) -> nn.Module | None:
 
 def _has_file(spec: ModelSpec, name: str) -> bool:
     """Return whether a folder or a model on the hub has a file that can be read."""
-    from transformers.utils import cached_file
+    from transformers.utils.hub import cached_file
 
     if spec.source == "path":
         return Path(spec.name, name).is_file()
@@ -137,7 +137,8 @@ def _load_adapter(
     from safetensors import SafetensorError
     from transformers import AutoTokenizer
 
-    place = {"local_files_only": spec.source == "path", "revision": spec.revision}
+    is_local = spec.source == "path"
+    place: dict[str, Any] = {"local_files_only": is_local, "revision": spec.revision}
     try:
         config = PeftConfig.from_pretrained(spec.name, **place)
         name = config.base_model_name_or_path

@@ -1,0 +1,200 @@
+"""A language model whose vector holds only a LoRA adapter of peft.
+
+The base model is frozen and shared.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import get_args
+
+import torch
+from torch import Tensor, nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.language.adapter_support import (
+    adapter_refusal,
+    warn_of_frozen_adapter,
+)
+from dfl_unlearn.language.adapters import (
+    adapter_configs,
+    has_only_plain_factors,
+    has_own_initialization,
+    has_trained_adapter,
+    init_lora_a,
+    layer_scales,
+    prepare_for,
+    trainable_adapter,
+    trains_only_factors,
+    with_new_adapter,
+)
+from dfl_unlearn.language.dependencies import check_installed
+from dfl_unlearn.language.language_model import LanguageModel, encoder_of_0_5
+from dfl_unlearn.language.lora_aggregation import Aggregation, mixed_adapters
+from dfl_unlearn.language.texts import Encoder, Text
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.pretraining_assumptions import Saw
+from dfl_unlearn.rng import RngTree
+
+
+class LoraModel(LanguageModel):
+    """A language model whose vector is a LoRA adapter on frozen base weights.
+
+    Hu et al. (2021), *LoRA*; the layers are peft's. Every adapted layer W becomes
+    ``W + (alpha / rank) B A``. B starts at 0, so that a fresh adapter changes nothing.
+
+    Attributes:
+        rank: r of A ``(r, in)`` and B ``(out, r)``.
+        scale: alpha / rank.
+        aggregation: The method by which peers average adapters.
+    """
+
+    keeps_start = False
+    _corrects_adapter = False  # whether 0.6.0 trained or initialized other parts
+    _with_trained_adapter: tuple[nn.Module, int, float | None] | None = None
+    _with_fresh_adapter: tuple[nn.Module, int, float | None] | None = None
+
+    def __init__(
+        self,
+        network: nn.Module,
+        encoder: Encoder,
+        texts: Sequence[Text] = (),
+        *,
+        rank: int = 8,
+        alpha: float | None = None,
+        aggregation: Aggregation = "factor",
+        saw: Saw | None = None,
+    ) -> None:
+        """Add a LoRA adapter to a transformers model.
+
+        Args:
+            network: A causal language model of transformers; its weights are shared.
+                If it has a LoRA adapter of peft, that one is trained, with its own
+                rank, alpha and targets, and all else that peft trains, such as biases.
+            encoder: An encoder with the model's tokenizer.
+            texts: The texts that the input indices refer to.
+            rank: The rank r.
+            alpha: LoRA's alpha; None uses r, a scale of 1.
+            aggregation: See ``language.lora_aggregation``. With ``freeze_a`` the vector
+                has no A; with ``residual`` it adds a full-size matrix per layer.
+            saw: See ``LanguageModel``. No unlearning changes the base weights.
+
+        Raises:
+            UnsupportedModelError: If the model has no known LoRA target module. An
+                adapter that cannot be trained is refused when the model is first used.
+            DependencyError: If peft is not installed.
+        """
+        validate.integer(rank=rank, at_least=1)
+        validate.one_of(get_args(Aggregation), aggregation=aggregation)
+        check_installed("peft")
+        self.rank = rank
+        self.scale = (rank if alpha is None else alpha) / rank
+        has_lora = any(hasattr(x, "lora_A") for x in network.modules())
+        is_earlier, refusal = encoder.follows_earlier_rules, None
+        if has_trained_adapter(network):
+            self.keeps_start = True
+            self._with_trained_adapter = network, rank, alpha
+            adapted, refusal = self._adopt(network, aggregation, is_earlier=is_earlier)
+        elif has_lora and not encoder.by_hand:
+            self._with_fresh_adapter = network, rank, alpha
+            adapted, refusal = self._adopt(network, aggregation, is_earlier=is_earlier)
+        else:
+            if not is_earlier:
+                warn_of_frozen_adapter(network)
+            adapted = with_new_adapter(network, rank, alpha, aggregation)
+        super().__init__(adapted, encoder, texts, saw=saw)
+        self._refuse_on_use(refusal)
+        self._examine(network)
+        self._given_values = self.start if self._corrects_adapter else None
+        self.aggregation = aggregation
+        if aggregation not in ("factor", "freeze_a"):
+            scale: float | dict[str, float] = self.scale
+            if not (is_earlier or has_only_plain_factors(adapted)):
+                scale = layer_scales(self._module)
+            self.mix_block = partial(mixed_adapters, self.segments, aggregation, scale)
+
+    def _adopt(
+        self, network: nn.Module, aggregation: Aggregation, *, is_earlier: bool
+    ) -> tuple[nn.Module, DflUnlearnError | None]:
+        """Return the user's adapter ready for training, and any reason to refuse it."""
+        adapted = trainable_adapter(network, as_in_0_6=is_earlier)
+        for config in adapter_configs(network)[:1]:
+            if hasattr(config, "lora_alpha"):
+                self.rank, self.scale = config.r, config.lora_alpha / config.r
+        is_fresh = self._with_fresh_adapter is not None
+        refusal = None
+        if not is_earlier:
+            refusal = adapter_refusal(adapted, aggregation)
+            drawn_otherwise = is_fresh and has_own_initialization(network)
+            is_as_before = refusal is None and trains_only_factors(adapted)
+            self._corrects_adapter = drawn_otherwise or not is_as_before
+        if is_fresh:  # ``init`` draws plain factors
+            is_plain = has_only_plain_factors(network)
+            self.keeps_start = self._corrects_adapter or not is_plain
+        if refusal is None:
+            prepare_for(aggregation, adapted, redraw=is_fresh)
+        return adapted, refusal
+
+    def _architecture(self) -> dict[str, object]:
+        parts = super()._architecture()
+        if getattr(self.mix_block, "func", None) is mixed_adapters:
+            parts["mix_block"] = None
+        return parts | {"adapter": (self.rank, self.scale, self.aggregation)}
+
+    def uncounted_weights(self) -> list[Tensor]:
+        """Add the frozen factors A of a fresh adapter."""
+        fresh = self._with_trained_adapter is None
+        buffers = self._module.named_buffers()
+        drawn = [value for name, value in buffers if fresh and "lora_A" in name]
+        return [*super().uncounted_weights(), *drawn]
+
+    def without_stored_start(self) -> FlatModel:
+        """Return the model with a fresh adapter, which replaced any up to 0.4.0."""
+        if self._with_trained_adapter is None:
+            return super().without_stored_start()
+        network, rank, alpha = self._with_trained_adapter
+        fresh = with_new_adapter(network, rank, alpha, "factor")
+        model = self._rebuilt(encoder_of_0_5(self.encoder), fresh, rank, alpha)
+        return model if self.accumulates else model.with_whole_batches()
+
+    def differs_from_0_6(self) -> bool:
+        """Return whether that version gave the model other prompts or weights."""
+        return self._corrects_adapter or super().differs_from_0_6()
+
+    def _with_earlier_encoder(self, encoder: Encoder) -> LanguageModel:
+        given = self._with_trained_adapter or self._with_fresh_adapter
+        is_replaced = encoder.by_hand and self._with_fresh_adapter is not None
+        differs = is_replaced or self._corrects_adapter or self._earlier_source
+        if given is None or not differs:
+            return super()._with_earlier_encoder(encoder)
+        network, rank, alpha = given
+        return self._rebuilt(encoder, self._earlier_network() or network, rank, alpha)
+
+    def _rebuilt(
+        self, encoder: Encoder, network: nn.Module, rank: int, alpha: float | None
+    ) -> "LoraModel":
+        return LoraModel(
+            network,
+            encoder,
+            self.texts,
+            rank=rank,
+            alpha=alpha,
+            aggregation=self.aggregation,
+            saw=self.saw,
+        )
+
+    def init(self, rng: RngTree) -> Tensor:
+        """Return a fresh adapter: A is initialized as in peft, and B is 0.
+
+        Other parts, such as biases, have the values that the network came with.
+        """
+        generator = rng.torch("init")
+        flat = torch.zeros(self.size)
+        if self._given_values is not None:
+            flat.copy_(self._given_values)
+        for name, part in self.named(flat).items():
+            if "lora_A" in name:
+                init_lora_a(part, generator)
+            elif "lora_B" in name or "lora_embedding_A" in name:
+                part.zero_()
+        return flat
