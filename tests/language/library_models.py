@@ -1,11 +1,22 @@
 """Small models of transformers, with chat templates of several kinds."""
 
+from functools import partial
+from unittest.mock import patch
+
 import pytest
 import torch
 
 from dfl_unlearn.language.tiny import authors
 
 tf, peft = map(pytest.importorskip, ("transformers", "peft"))
+
+on_base = partial(peft.PeftModel.from_pretrained, torch_device="cpu")
+
+
+def loaded_by_peft(name):
+    with patch("peft.peft_model.infer_device", return_value="cpu"):
+        return peft.AutoPeftModelForCausalLM.from_pretrained(name)
+
 
 TEXTS = authors(2)
 SIZES = {

@@ -9,7 +9,9 @@ from library_models import (
     adapted,
     hub_with_two_revisions,
     llama,
+    loaded_by_peft,
     lora,
+    on_base,
     peft,
     tf,
 )
@@ -181,17 +183,17 @@ def test_an_adapter_that_cannot_be_merged_is_saved_alone(tmp_path):
         model.save(params, tmp_path)
     model.network(params).save_pretrained(tmp_path)
     base = adapted(lora()).unload()
-    saved = peft.PeftModel.from_pretrained(base, tmp_path, is_trainable=True)
+    saved = on_base(base, tmp_path, is_trainable=True)
     assert parameters_to_vector(trainable(saved)).equal(params)
 
 
 @pytest.mark.parametrize("place", ["folder", "hub"])
 def test_the_base_has_the_revision_that_the_adapter_names(place, tmp_path, monkeypatch):
     name = hub_with_two_revisions(tmp_path, monkeypatch)[place]
-    expected = peft.AutoPeftModelForCausalLM.from_pretrained(name)(IDS).logits
+    expected = loaded_by_peft(name)(IDS).logits
     assert load_network(name)[0](IDS).logits.equal(expected)
     main = tf.AutoModelForCausalLM.from_pretrained("lab/base")
-    assert not peft.PeftModel.from_pretrained(main, name)(IDS).logits.equal(expected)
+    assert not on_base(main, name)(IDS).logits.equal(expected)
 
 
 def test_a_missing_revision_gives_the_main_branch_and_a_warning(
@@ -200,7 +202,7 @@ def test_a_missing_revision_gives_the_main_branch_and_a_warning(
     name = hub_with_two_revisions(tmp_path, monkeypatch)["folder"]
     (tmp_path / "models--lab--base" / "refs" / "old").unlink()
     main = tf.AutoModelForCausalLM.from_pretrained("lab/base")
-    expected = peft.PeftModel.from_pretrained(main, name)(IDS).logits
+    expected = on_base(main, name)(IDS).logits
     assert load_network(name)[0](IDS).logits.equal(expected)
     assert "at revision 'old'" in caplog.text
 
@@ -222,7 +224,7 @@ def test_added_tokens_get_embeddings(stored, tmp_path):
             load_network(folder)
     encoder.tokenizer.save_pretrained(folder)
     ids = torch.tensor([[5, *added]])
-    expected = peft.AutoPeftModelForCausalLM.from_pretrained(folder)(ids).logits
+    expected = loaded_by_peft(folder)(ids).logits
     loaded, encoder = load_network(folder)
     assert loaded(ids).logits.equal(expected)
     model = LoraModel(loaded, encoder)

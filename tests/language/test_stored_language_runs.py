@@ -12,7 +12,7 @@ from library_models import (
     hub_with_two_revisions,
     llama,
     lora,
-    peft,
+    on_base,
     tf,
 )
 
@@ -71,7 +71,7 @@ def test_the_main_branch_of_a_base_is_kept(tmp_path, monkeypatch):
     name = hub_with_two_revisions(tmp_path, monkeypatch)["folder"]
     network, encoder = load_network(name)
     main = tf.AutoModelForCausalLM.from_pretrained("lab/base")
-    earlier = LoraModel(peft.PeftModel.from_pretrained(main, name), encoder, TEXTS)
+    earlier = LoraModel(on_base(main, name), encoder, TEXTS)
     model = LoraModel(network, encoder, TEXTS)
     assert reopened(earlier, model, tmp_path / "old")[1] == 6
     assert reopened(model, model, tmp_path / "new")[1] == 8
