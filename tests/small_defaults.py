@@ -36,14 +36,14 @@ def one_figure(monkeypatch):
 @pytest.fixture
 def short_answers(monkeypatch):
     """A language model's scored answers end after three tokens."""
-    from dfl_unlearn.language import models
+    from dfl_unlearn.language import language_model
 
-    generate = models.generate_greedy
+    generate = language_model.generate_greedy
 
     def shortened(network, tokenizer, inputs, most_tokens):
         return generate(network, tokenizer, inputs, min(most_tokens, 3))
 
-    monkeypatch.setattr(models, "generate_greedy", shortened)
+    monkeypatch.setattr(language_model, "generate_greedy", shortened)
 
 
 @pytest.fixture(scope="module")
