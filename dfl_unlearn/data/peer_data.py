@@ -934,6 +934,7 @@ def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
         return data
     rows = np.concatenate([np.arange(*data.offsets[peer : peer + 2]) for peer in order])
     own, recipe, owner = data.own_tests, data.recipe, data.test_owner
+    nodes = data.node_owner
     if owner is not None:
         present = (owner >= 0) & (owner < data.n)  # others may join later
         owner = np.where(present, np.argsort(order)[owner * present], owner)
@@ -945,6 +946,7 @@ def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
         offsets=np.concatenate([[0], np.cumsum(data.sizes[order])]).astype(np.int64),
         own_tests=None if own is None else tuple(own[peer] for peer in order),
         test_owner=owner,
+        node_owner=None if nodes is None else np.argsort(order)[nodes],
         peer_names=tuple((data.peer_names or ())[peer] for peer in order),
         recipe=None if recipe is None else {**recipe, "order": list(names)},
     )

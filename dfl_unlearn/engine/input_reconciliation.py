@@ -3,6 +3,7 @@
 import logging
 from dataclasses import replace
 
+import numpy as np
 from torch import nn
 
 from dfl_unlearn._core import validate
@@ -18,10 +19,16 @@ from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.kernels.selection import requested_or_default_kernel
 from dfl_unlearn.engine.trainers.least_squares import LeastSquares
 from dfl_unlearn.engine.trainers.push_sum import PushSum
-from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.errors import (
+    DataError,
+    InvalidArgumentError,
+    UnsupportedModelError,
+    UnsupportedRequestError,
+)
 from dfl_unlearn.models.as_model import outputs_for_classes, treats_labels_as_classes
 from dfl_unlearn.models.column_targets import with_target_shapes
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.modules.earlier_rules import follows_present_rules
 from dfl_unlearn.models.multi_input import data_for_model, unpacking
 from dfl_unlearn.topology.graph import Topology
@@ -85,6 +92,44 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
         validate.safe_repr(labels[0]),
     )
     return topology, data
+
+
+def owner_refusal(data: PeerData, model: FlatModel) -> UnsupportedModelError | None:
+    """Return the error for a GNN that was cut for the data of another partition."""
+    if not isinstance(model, ModelOnGraph) or model.cut_ratio is None:
+        return None
+    if not (mismatch := model.owner_mismatch(data)):
+        return None
+    return UnsupportedModelError(
+        f"model: must have the same owners as the data, got {mismatch}; pass the data "
+        "and the model from one call of peers_of"
+    )
+
+
+def check_owners(data: PeerData, model: FlatModel) -> None:
+    """Raise a new run's ``owner_refusal``, and warn of any other mismatch."""
+    if refusal := owner_refusal(data, model):
+        raise refusal
+    warn_of_other_owners(data, model)
+
+
+def warn_of_other_owners(data: PeerData, model: FlatModel) -> None:
+    """Warn if a GNN's graph is not the one that the data's peers hold."""
+    if not isinstance(model, ModelOnGraph) or data.node_owner is None:
+        return
+    if mismatch := model.owner_mismatch(data):
+        _log.warning(
+            "model: has %s, so a requested node or edge can stay in it, and graph "
+            "requests have no guarantee; train on both results of one call of peers_of",
+            mismatch,
+        )
+    elif model.made_for is not None and data.n > 1:  # one peer pools all parts
+        pieces = np.unique([model.made_for, data.node_owner], axis=1).shape[1]
+        if pieces > len(np.unique(data.node_owner)):
+            _log.warning(
+                "model: was made for a finer partition than the data, so it may lack "
+                "edges within a peer; for those, use the data's model from peers_of"
+            )
 
 
 def float_labels_to_classes(

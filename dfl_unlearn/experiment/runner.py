@@ -13,6 +13,7 @@ from dfl_unlearn._core.progress import phase, showing_progress
 from dfl_unlearn.data.subsampled_test_set import describe_test_subset
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.input_reconciliation import check_owners
 from dfl_unlearn.engine.rounds.update_weights import with_legacy_aggregation
 from dfl_unlearn.engine.scoring.curve_test_subset import CURVE
 from dfl_unlearn.engine.scoring.sampled_estimate import (
@@ -107,6 +108,7 @@ def run_experiment(
                 experiment, max_graph_mb=max_graph_mb, occasion=occasion
             )
         plan = plan_training(*parts, experiment.training, experiment.execution)
+        check_owners(plan.data, plan.model)
         check_requests(experiment, *parts, any_suffices=study is not None)
         if experiment.report.tensorboard:
             check_installed()

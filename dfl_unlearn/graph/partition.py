@@ -136,7 +136,8 @@ def peers_of(
         l2: Weight of the loss's l2 term.
 
     Returns:
-        The data and the model.
+        The data and the model. The model lacks this partition's edges between peers,
+        so training refuses it with the data of a partition that cuts other edges.
 
     Example:
         >>> from dfl_unlearn import SimulationConfig, simulate
@@ -148,7 +149,7 @@ def peers_of(
     """
     graph = parts.separated()
     model = GraphModel(backbone, graph, l2=l2)
-    model.cut_ratio = parts.cut_ratio
+    model.cut_ratio, model.made_for = parts.cut_ratio, parts.owner
     held = [model.nodes(graph.train & (parts.owner == k)) for k in range(parts.peers)]
     data = PeerData.from_tensors(
         [(rows.inputs, rows.labels) for rows in held],

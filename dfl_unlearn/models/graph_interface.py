@@ -5,6 +5,8 @@ from collections.abc import Sequence
 
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.data.source_records import Index
 from dfl_unlearn.models.held_data import ModelWithData
 
 
@@ -12,14 +14,34 @@ class ModelOnGraph(ModelWithData):
     """A model whose inputs are nodes of its graph; see ``graph.networks.models``.
 
     ``cut_ratio`` is the share of the given edges that ran between peers, if known.
+    ``made_for`` has the nodes' owners of the partition for which the model was made.
     """
 
     cut_ratio: float | None = None
+    made_for: Index | None = None
 
     @property
     @abstractmethod
     def graph_conditions(self) -> tuple[Assumption, ...]:
         """What a guarantee for a graph request assumes, instead of ``condition``."""
+
+    @abstractmethod
+    def owner_mismatch(self, data: PeerData) -> str:
+        """Say why a request on the data may miss its items in the graph; "" if not."""
+
+    def owner_conditions(self, data: PeerData) -> tuple[Assumption, ...]:
+        """Return the assumption that an ``owner_mismatch`` violates, if any."""
+        if not (mismatch := self.owner_mismatch(data)):
+            return ()
+        violated = Assumption(
+            name="network and data have the same owners",
+            value=mismatch,
+            source="proven",
+            state="violated",
+            note="a requested node or edge can stay in the network; train again on "
+            "the data and the model from one call of peers_of",
+        )
+        return (violated,)
 
     def warn_of_small_features(self) -> None:
         """Warn if the default learning rate is too low for the nodes' features."""

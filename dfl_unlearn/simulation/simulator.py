@@ -25,10 +25,12 @@ from dfl_unlearn.engine.failures.push_sum_mass import warn_if_push_sum_mass_is_s
 from dfl_unlearn.engine.input_reconciliation import (
     bind_topology_schedule,
     check_batches,
+    check_owners,
     check_topology_schedule,
     float_labels_to_classes,
     match_peer_names,
     warn_of_legacy_aggregation,
+    warn_of_other_owners,
 )
 from dfl_unlearn.engine.kernels.augmentation import check_augmentation
 from dfl_unlearn.engine.personal_layers import unaveraged_layer_slices
@@ -119,6 +121,7 @@ def simulate(
         TopologyError: If the topology and the data have different numbers of peers.
         InvalidArgumentError: If a schedule has a different number of peers, or
             ``rounds`` or ``seed`` is passed together with ``config``.
+        UnsupportedModelError: If a GNN was made for another partition of its graph.
         NumericalError: If training diverges; the message names the peer and round.
         ResourceError: If the run would not fit into memory.
 
@@ -155,6 +158,7 @@ def simulate(
     inputs, stored = (topology, data, model, config, execution), folder is not None
     with showing_progress(execution.progress), phase("training"):
         plan = plan_training(*inputs, stored=stored, rounds=rounds, seed=seed)
+        check_owners(plan.data, plan.model)
         return run_training(plan, callbacks, folder)
 
 
@@ -316,7 +320,8 @@ def plan_training(
 ) -> TrainingPlan:
     """Return the validated plan for ``run_training``, before anything is written.
 
-    ``stored`` tells whether the run gets a folder, which takes memory too.
+    ``stored`` tells whether the run gets a folder, which takes memory too. Resuming
+    plans again, so only the callers that begin a run add ``check_owners``.
 
     Raises:
         TopologyError: If the topology and the data have different numbers of peers.
@@ -443,4 +448,6 @@ def load_run(
     """
     from dfl_unlearn.simulation.folder.run_io import read_run
 
-    return read_run(path, data=data, model=model)
+    run = read_run(path, data=data, model=model)
+    warn_of_other_owners(run.data, run.model)
+    return run

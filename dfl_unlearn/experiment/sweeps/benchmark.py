@@ -14,6 +14,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.input_reconciliation import owner_refusal
 from dfl_unlearn.errors import InvalidArgumentError, ProtocolCrashError
 from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.experiment import (
@@ -129,9 +130,10 @@ def benchmark(
     Each of the first six arguments is a name, an object, a table of an experiment file,
     or a list of these. Every combination is a case of a sweep; cases share their
     training and retraining. A protocol that does not apply, or whose solver fails, gets
-    a note with the reason. With several seeds, the best mean of a column is marked,
-    together with percentages within one point of it. For a backdoor or a class, the
-    table then says whether each protocol matches retraining.
+    a note with the reason, as does a GNN with the data of another partition. With
+    several seeds, the best mean of a column is marked, together with percentages within
+    one point of it. For a backdoor or a class, the table then says whether each
+    protocol matches retraining.
 
     Args:
         topology: The communication graphs, as ``simulate`` takes them. ``single`` is
@@ -201,9 +203,10 @@ def benchmark(
         validate.one_of(get_args(InfluenceMode), influence=influence)
         rest["evaluation"]["influence"] = influence
     sweep = sweep_of_points(points, rest, tables.objects, seeds)
-    check_settings(
-        sweep if folder is None else with_folder_version_defaults(Path(folder), sweep)
-    )
+    if folder is not None and Path(folder, PLAN).is_file():
+        check_settings(with_folder_version_defaults(Path(folder), sweep), stored=True)
+    else:
+        check_settings(sweep)
     with ExitStack() as cleanup:
         if folder is None:  # it lives as long as the result
             parent = tempfile.mkdtemp(prefix="dfl-unlearn-")
@@ -300,9 +303,13 @@ def _standard_metrics(
     return list(base.get("evaluation", {}).get("optional", standard))
 
 
-def check_settings(sweep: Sweep) -> None:
-    """Raise the errors that are no protocol's, before anything is written."""
-    checked = set()
+def check_settings(sweep: Sweep, *, stored: bool = False) -> None:
+    """Raise the errors that are no protocol's, before anything is written.
+
+    A GNN with another partition's data fails only its own cases. That is raised here
+    if no other case is left, unless the sweep is ``stored`` already.
+    """
+    checked, refusals = set(), []
     for case in replace(sweep, seeds=sweep.seeds[:1]).cases():
         one = case.experiment
         key = repr((one.topology, one.data, one.model, one.training, one.forget))
@@ -310,9 +317,14 @@ def check_settings(sweep: Sweep) -> None:
             checked.add(key)
             with holding(sweep.objects):
                 topology, data, model = build_parts(one)
+            if refusal := owner_refusal(data, model):
+                refusals.append(refusal)
+                continue
             plan_training(topology, data, model, one.training, one.execution)
             resolved_requests(one, data, topology)
             warn_of_ambiguities(one.forget, topology.labels, data)
+    if len(refusals) == len(checked) and not stored:
+        raise refusals[0]
 
 
 def _check_needs_no_request(

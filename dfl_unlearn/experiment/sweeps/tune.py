@@ -1,5 +1,6 @@
 """``tune``: the same search for every protocol's hyperparameters, as sweeps."""
 
+import logging
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
@@ -15,6 +16,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.data.validation_split import with_validation_as_test
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.input_reconciliation import owner_refusal
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.evaluation.metrics import Direction, direction_of, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registered
@@ -56,7 +58,11 @@ from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.matching_retraining import KEPT
 from dfl_unlearn.simulation.simulator import plan_training, samples_per_round
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, algorithms_of
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_4,
+    VERSION_0_6,
+    algorithms_of,
+)
 from dfl_unlearn.unlearning.contracts import (
     UnlearningProtocol,
     format_settings,
@@ -180,13 +186,16 @@ def tune(
     if spares_accuracy:
         rest["evaluation"]["optional"] = [KEPT, TRIGGER, CLASS]
     given = sweep_of_points(points, rest, tables.objects, seeds)
-    check_settings(given)
+    any_owners = release <= VERSION_0_6  # its folder may hold the trials of any pair
+    check_settings(given, stored=any_owners)
     direction = _direction_of(measured[0], direction)
     forms = {repr(point[PROTOCOL]): point[PROTOCOL] for point in points}.values()
     chosen = [_untuned(protocol_from_table(form, "protocols")) for form in forms]
     _check_names(space, chosen)
     settings = [point for point in points if point[PROTOCOL] == points[0][PROTOCOL]]
-    splits = [_Split.of(settings, rest, given, seed) for seed in given.seeds]
+    splits = [
+        _Split.of(settings, rest, given, seed, any_owners) for seed in given.seeds
+    ]
     if measured[0] in _GAPS and not all(split.has_classes for split in splits):
         raise InvalidArgumentError(
             f"objective: must apply to data without classes, got {measured[0]!r}; use "
@@ -261,6 +270,7 @@ class _Split:
         rest: Mapping[str, Any],
         given: Sweep,
         seed: int,
+        any_owners: bool,
     ) -> "_Split":
         """Split each dataset once, for all requests that are applied to it."""
         groups: dict[str, list[tuple[Mapping[str, Any], Experiment]]] = {}
@@ -276,6 +286,9 @@ class _Split:
             first = group[0][1]
             with holding(given.objects):
                 topology, data, model = build_parts(first)
+            if not any_owners and (refusal := owner_refusal(data, model)):
+                logging.getLogger(__name__).warning("left out a setting: %s", refusal)
+                continue
             requests = [
                 request
                 for _, experiment in group

@@ -397,6 +397,22 @@ class GraphModel(ModelOnGraph):
             conditions.append(OPERATED)
         return tuple(filter(None, conditions))
 
+    def owner_mismatch(self, data: PeerData) -> str:
+        """Say why a request on the data may miss its items in the graph; "" if not."""
+        graph, owner, names = self.graph, data.node_owner, data.node_names
+        if owner is None:
+            return ""
+        if len(owner) != graph.n:
+            return f"a graph of {graph.n:,} nodes for data of {len(owner):,}"
+        if names is not None and graph.names is not None:
+            named = (names != "") & (graph.names != "")  # an erased node has no name
+            if (names != graph.names)[named].any():
+                return "a graph with other nodes than the data, or in another order"
+        ends = owner[graph.edges]
+        # No count is given, since a certificate would publish it.
+        crosses = (ends[:, 0] != ends[:, 1]).any()
+        return "a graph with edges between the data's peers" if crosses else ""
+
     def graph_fingerprint(self) -> str:
         """Return the SHA-256 of the graph."""
         return self.graph.fingerprint()
