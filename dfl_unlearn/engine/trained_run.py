@@ -45,6 +45,7 @@ from dfl_unlearn.engine.events.communication_cost import (
 from dfl_unlearn.engine.events.scheduler import SentMessage
 from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.input_reconciliation import (
+    check_owners,
     float_labels_to_classes,
     match_peer_names,
     topology_after_request,
@@ -267,6 +268,7 @@ class TrainedRun:
         topology, data = match_peer_names(as_topology(topology, n=data.n), data)
         data = float_labels_to_classes(model, data)
         model = as_model(model, data)
+        check_owners(data, model)
         config = closed_form_if_ridge_head(config.calibrated(), model)
         if isinstance(states, str | Path):
             states = torch.from_numpy(read_arrays(states, names=("params",))["params"])
@@ -557,7 +559,8 @@ class TrainedRun:
         if request.about_graph and isinstance(model, ModelOnGraph):
             applied = model.removed[-1:] == (request,)
             of_model = [
-                *(model if applied else model.without(request)).graph_conditions
+                *(model if applied else model.without(request)).graph_conditions,
+                *model.owner_conditions(data),
             ]
         of_steps = model.step_condition if steps else None
         initial = first_peers(data, self.joins[0].peer) if self.joins else data
