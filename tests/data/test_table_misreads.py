@@ -182,3 +182,34 @@ def test_an_embedding_is_not_indexed_by_a_standardized_column(index, wrap):
 )
 def test_other_embeddings_take_a_standardized_table(index):
     assert simulate("complete", purchases(), Items(index), rounds=1).state.round == 1
+
+
+@pytest.mark.parametrize(
+    ("above", "label", "line"),
+    [
+        ("4.5,5,9,1\na,b,c,y\n", "y", 1),
+        ("4.5,,,\n", 3, 1),
+        ("4.5,oops,9,3\n", 3, 1),
+        ("A title\n4.5,5,9,4\n", 4, 2),
+        ("A title\n\na,b,c,y\n", "y", None),
+        ("0,1,2,3\n", 3, None),
+    ],
+)
+def test_data_above_the_rows_are_named(above, label, line, tmp_path, caplog):
+    path = tmp_path / "t.csv"
+    path.write_text(above + numbers().to_csv(header=False, index=False))
+    assert len(PeerData.from_table(path, label, **RAW).store) == 60
+    if line is None:
+        assert "looks like data" not in caplog.text
+    else:
+        assert f"line {line}: left out" in caplog.text
+
+
+def test_a_row_that_names_the_label_is_reported_with_a_working_remedy(tmp_path, caplog):
+    path = tmp_path / "t.csv"
+    rows = [f"{k / 8},{'ham' if k % 3 else 'spam'},\n" for k in range(12)]
+    path.write_text("size,spam\n" + "".join(rows))
+    PeerData.from_table(path, "spam", **RAW)
+    assert "t.csv: line 1" in caplog.text
+    table = pd.read_csv(path, index_col=False)
+    assert len(PeerData.from_table(table, "spam", **RAW).store) == 12

@@ -26,7 +26,12 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES
 from dfl_unlearn.data.formats.column_names_and_types import EMPTY_ROWS, folded
-from dfl_unlearn.data.formats.csv_header import Record, first_row, row_kind
+from dfl_unlearn.data.formats.csv_header import (
+    Record,
+    first_row,
+    row_kind,
+    warn_of_left_out_data,
+)
 from dfl_unlearn.data.formats.csv_numbers import (
     are_hexadecimal_codes,
     cast_numbers,
@@ -176,6 +181,8 @@ def _split_header(
     mark, names, line = max(found, key=lambda entry: len(entry[1]))
     while len(names) > 1 and not names[-1]:
         names.pop()
+    by_number = numbered and all(int(column) < len(names) for column in columns)
+    warn_of_left_out_data(heads[mark], line, names, by_number, where)
     return "".join(text.split("\n", line)[line:]), mark, names, line
 
 
