@@ -6,6 +6,7 @@ from pathlib import Path
 
 import networkx as nx
 import numpy as np
+import pandas as pd
 import pytest
 
 from dfl_unlearn import (
@@ -129,6 +130,45 @@ def test_bad_input_is_named(text, options, message, tmp_path):
     (tmp_path / "trace.txt").write_text(text)
     with pytest.raises(errors.DflUnlearnError, match=message):
         load_contacts(tmp_path / "trace.txt", **{"window": 60, **options})
+
+
+NAMED_ROWS = [("20", "Ann", "T"), ("40", "T", "Cy"), ("60", "Cy", "Ann")]
+
+
+def named_trace(folder, first, header, separator=",", order=(0, 1, 2)):
+    rows = [*[("time", "source", "target")] * header, *first, *NAMED_ROWS]
+    lines = [separator.join(row[k] for k in order) for row in rows]
+    (folder / "trace.csv").write_text("\n".join(lines))
+    return folder / "trace.csv"
+
+
+@pytest.mark.parametrize("header", [0, 1])
+@pytest.mark.parametrize(
+    "layout", [(",", (0, 1, 2)), (" ", (0, 1, 2)), (";", (1, 2, 0))]
+)
+def test_a_first_contact_without_a_time_is_no_header(layout, header, tmp_path):
+    for first in [("", "Ann", "Dov"), ("09:30", "Dov", "Cy"), ("n/a", "T", "Dov")]:
+        path = named_trace(tmp_path, [first], header, *layout)
+        table = pd.read_csv(path, sep=layout[0], header=0 if header else None)
+        assert len(table) == 4
+        with pytest.raises(errors.TopologyError, match=f"line {1 + header}: .*Dov"):
+            load_contacts(path, window=50)
+
+
+def test_a_line_that_may_be_a_header_is_named(tmp_path):
+    path = named_trace(tmp_path, [("when", "who", "whom")], header=0)
+    with pytest.warns(UserWarning, match="line 1: left out 'when who whom'"):
+        topology, _ = load_contacts(path, window=50)
+    graph = nx.from_pandas_edgelist(pd.read_csv(path), "who", "whom")
+    edges = [[topology.labels[i] for i in edge] for edge in topology.edges]
+    assert nx.utils.edges_equal(map(tuple, edges), graph.edges)
+
+
+def test_a_header_may_share_names_with_peers(tmp_path):
+    (tmp_path / "trace.txt").write_text("Contacts of i\nt i j\n20 i j\n90 j k\n")
+    with pytest.warns(UserWarning, match="line 1: left out"):
+        _, schedule = load_contacts(tmp_path / "trace.txt", window=50)
+    assert schedule.networks == ("0-1", "1-2")
 
 
 def test_compressed_files_are_limited_and_checked(tmp_path):

@@ -345,3 +345,31 @@ def test_a_first_link_that_may_count_vertices_without_links_is_named(text, tmp_p
     path.write_text(text)
     with pytest.warns(UserWarning, match=f"line 1: read '{text[:3]}' as an edge; if"):
         assert len(load_topology(path).edges) == text.count("\n")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "t,1,5\n" + "".join(f"{k},{k + 1},{k % 3 + 20}\n" for k in range(1, 11)),
+        "a,b,1\nb,c,1\ni,j,1\nc,d,1\n",
+        "1,2,1\nsource,target,1\n2,3,1\n",
+        "0,1,5\n1,2,\n2,3,1\n3,0,2\n",
+    ],
+    ids=["a time's name", "column names", "column names, numbers", "a matrix's names"],
+)
+@pytest.mark.filterwarnings("ignore:.*largest component")
+def test_first_edges_are_not_taken_for_a_header(text, tmp_path):
+    (path := tmp_path / "graph.csv").write_text(text)
+    graph = nx.from_pandas_edgelist(pd.read_csv(path, header=None, dtype=str), 0, 1)
+    graph = graph.subgraph(max(nx.connected_components(graph), key=len))
+    topology = load_topology(path, largest_component=True)
+    edges = [tuple(topology.labels[i] for i in edge) for edge in topology.edges]
+    assert nx.utils.edges_equal(edges, graph.edges)
+
+
+def test_an_edge_is_not_taken_for_a_comment(tmp_path):
+    (path := tmp_path / "graph.csv").write_text("#lab,bo\nann,#lab\nann,bo\n")
+    with pytest.raises(TopologyError, match=r"line 1: .*#lab,bo.*quotes"):
+        load_topology(path)
+    path.write_text('"#lab",bo\nann,#lab\n#ann,cy\nann,bo\n')
+    assert len(load_topology(path).edges) == len(pd.read_csv(path, header=None)) - 1

@@ -24,7 +24,7 @@ from dfl_unlearn.errors import (
     TopologyError,
 )
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
-from dfl_unlearn.topology.readers.node_name_order import is_number
+from dfl_unlearn.topology.readers.node_name_order import is_count, is_number
 from dfl_unlearn.topology.readers.text_table import BLANKS, TextTable, reject_line
 from dfl_unlearn.topology.rounding import sums_to_one
 from dfl_unlearn.topology.simple_graph import check_graph_size
@@ -136,6 +136,9 @@ def try_parse_matrix(table: TextTable, where: str) -> EdgeArrays | None:
     values = _parse_numeric_cells(cells, comma=table.separator in ";\t")
     if values is None:
         return None
+    is_unlike_matrix = values.diagonal().any() and not np.array_equal(values, values.T)
+    if height > width and is_unlike_matrix and _rows_are_distinct_edges(table):
+        return None
     if width == 3 and len(cells) == 3 and (values[:, 2] > 0).all():
         if height == width and np.array_equal(values, values.T):
             raise TopologyError(
@@ -145,6 +148,14 @@ def try_parse_matrix(table: TextTable, where: str) -> EdgeArrays | None:
             )
         return None
     return edges_from_matrix(values, where, names)
+
+
+def _rows_are_distinct_edges(table: TextTable) -> bool:
+    """Return whether each row, even the first, begins with its own pair of integers."""
+    pairs = set(map(frozenset, zip(*table.columns[:2], strict=True)))
+    return len(table.columns) <= 4 and len(table.lines) == sum(
+        len(pair) == 2 and all(map(is_count, pair)) for pair in pairs
+    )
 
 
 def _small_mixing_matrix(table: TextTable) -> NDArray[np.float64] | None:

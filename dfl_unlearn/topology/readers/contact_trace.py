@@ -11,8 +11,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
-from dfl_unlearn.topology.readers.node_name_order import is_number
+from dfl_unlearn._core import validate
+from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, warn_ambiguous_input
+from dfl_unlearn.topology.readers.node_name_order import could_be_edge, is_number
 from dfl_unlearn.topology.readers.text_table import TextTable, reject_line
 
 NEEDED = "a contact, 'time i j'"
@@ -65,6 +66,21 @@ class Contacts:
             self._reject(where, row, "write all times as numbers or as ISO 8601 dates")
         return times
 
+    def check_is_title(
+        self, row: list[str], line: int, where: str, *, above_header: bool
+    ) -> None:
+        """Reject a line without a time that names a peer; warn if it may name two."""
+        peers = set(itertools.chain(*(self.table.columns[end] for end in self.ends)))
+        text = " ".join(row)
+        if not above_header and not peers.isdisjoint(filter(None, row[:3])):
+            remedy = "write its time as a number or an ISO 8601 date, or delete it"
+            reject_line(where, line, NEEDED, text, remedy)
+        if could_be_edge([row[end] for end in self.ends if end < len(row)], peers):
+            warn_ambiguous_input(
+                f"{where}: line {line}: left out {validate.safe_repr(text)}, which has "
+                "no time; if it names the columns, call one of them time"
+            )
+
     def _reject(self, where: str, row: int, remedy: str) -> None:
         line = " ".join(self.table.row(row))
         reject_line(where, self.table.lines[row], NEEDED, line, remedy)
@@ -80,25 +96,33 @@ def contact_columns(table: TextTable, where: str) -> Contacts:
         first = (table.lines[0], " ".join(table.row(0))) if table.columns else (1, "")
         remedy = "read a file without times with load_topology"
         reject_line(where, first[0], NEEDED, first[1], remedy)
-    time = None
-    for _ in range(min(_MOST_HEADERS, len(table.lines) - 1)):
-        if any(map(_is_time, table.row(0))):
-            break
-        time = _named_time_column(table) if time is None else time
-        table = table.skip_rows(1)
+    most = min(_MOST_HEADERS, len(table.lines) - 1)
+    top = next((k for k in range(most) if any(map(_is_time, table.row(k)))), most)
+    body = table.skip_rows(top)
+    named = [_named_time_column(table.row(k), body) for k in range(top)]
+    header = next((k for k in range(top) if named[k] is not None), 0)
+    time = named[header] if named else None
     if time is None:
-        numeric = any(map(_is_time, table.columns[0]))
-        time = 0 if numeric and not _holds_contacts(table, 2, 0, 1) else 2
+        numeric = any(map(_is_time, body.columns[0]))
+        time = 0 if numeric and not _holds_contacts(body, 2, 0, 1) else 2
     i, j = (k for k in range(3) if k != time)
-    return Contacts(table=table, time=time, ends=(i, j))
+    contacts = Contacts(table=body, time=time, ends=(i, j))
+    for k in range(top):
+        if named[k] is None:
+            line = int(table.lines[k])
+            contacts.check_is_title(table.row(k), line, where, above_header=k < header)
+    return contacts
 
 
 def recognize_contacts(table: TextTable) -> Contacts | None:
     """Return the contacts of a supposed edge list whose first column is a time."""
     if len(table.columns) < 3 or len(table.lines) < _FEWEST_LINES or table.extras:
         return None
-    if _named_time_column(table) == 0 and _is_time(table.columns[0][1]):
+    first = table.row(0)
+    if _named_time_column(first, table) == 0 and _is_time(table.columns[0][1]):
         table = table.skip_rows(1)
+        if any(map(is_number, first[1:3])) and not _holds_contacts(table, 0, 1, 2):
+            return None  # an edge list that begins with a vertex such as t
         if any(map(str.strip, itertools.chain(*table.columns[3:]))):
             return None  # an edge list whose named columns may include a weight
     elif not _is_time(table.columns[0][0]) or not _holds_contacts(table, 0, 1, 2):
@@ -119,10 +143,13 @@ def count_contacts(links: EdgeArrays, *, directed: bool = False) -> EdgeArrays:
     return replace(links.select_edges(first), attributes=weights, directed=directed)
 
 
-def _named_time_column(table: TextTable) -> int | None:
-    """Return the column that the first line calls a time, if any."""
-    for k, field in enumerate(table.row(0)[:3]):
-        if _TIME.fullmatch(re.sub(r"[\W_]+", "", field.lower())):
+def _named_time_column(row: list[str], body: TextTable) -> int | None:
+    """Return the column that a line calls a time; a contact's peer may be named so."""
+    for k, field in enumerate(row[:3]):
+        if not _TIME.fullmatch(re.sub(r"[\W_]+", "", field.lower())):
+            continue
+        fields = itertools.chain(*body.columns[:3])
+        if any(map(_is_time, body.columns[k])) or set(row[:3]).isdisjoint(fields):
             return k
     return None
 

@@ -12,7 +12,11 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.errors import TopologyError
 from dfl_unlearn.topology.readers.adjacency_matrix import try_parse_matrix
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, warn_ambiguous_input
-from dfl_unlearn.topology.readers.node_name_order import is_count, is_number
+from dfl_unlearn.topology.readers.node_name_order import (
+    could_be_edge,
+    is_count,
+    is_number,
+)
 from dfl_unlearn.topology.readers.text_table import BLANKS, TextTable, reject_line
 
 NEEDED = "'u v' or 'u v weight'"
@@ -56,6 +60,8 @@ def data_rows_and_column_roles(
             _reject_partial_header(table, words, where)
         if tail is None or head is None or _fields_are_vertices(table, k, tail, head):
             continue
+        if k and _has_edge_above(table, k, tail, head):
+            break
         if k + 1 == len(table.lines):
             if len(words[tail]) < 2:
                 continue
@@ -107,6 +113,17 @@ def _fields_are_vertices(table: TextTable, k: int, *ends: int) -> bool:
         for row in range(len(table.lines))
         if row != k
     )
+
+
+def _has_edge_above(table: TextTable, k: int, *ends: int) -> bool:
+    """Return whether a row above row k would join a vertex of the rows below it."""
+    vertices = set(itertools.chain(*(table.columns[end][k + 1 :] for end in ends)))
+    for row in range(k):
+        pair = [table.columns[end][row] for end in ends]
+        fits = table.widths[row] <= table.widths[k:].max()
+        if fits and could_be_edge(pair, vertices) and not vertices.isdisjoint(pair):
+            return True
+    return False
 
 
 def _warn_skipped_rows(table: TextTable, rows: int, where: str) -> None:

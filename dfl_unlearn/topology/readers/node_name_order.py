@@ -2,6 +2,7 @@
 
 import re
 import unicodedata
+from collections.abc import Collection, Sequence
 from decimal import Decimal
 
 import numpy as np
@@ -34,6 +35,13 @@ def is_number(text: str) -> bool:
 def is_count(text: str) -> bool:
     """Return whether a string is a plausible vertex or edge count."""
     return text.isascii() and text.isdigit() and len(text) < 12
+
+
+def could_be_edge(ends: Sequence[str], vertices: Collection[str]) -> bool:
+    """Return whether two fields are distinct names, and numbers if all vertices are."""
+    if not all(ends) or len(set(ends)) < 2:
+        return False
+    return all(map(is_number, ends)) or not all(map(is_number, vertices))
 
 
 def reject_other_edge_notations(links: EdgeArrays, where: str) -> None:

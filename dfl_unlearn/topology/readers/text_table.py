@@ -194,7 +194,7 @@ def _parse_integers(
 
 def _parse_general(text: str, where: str) -> TextTable:
     lines: list[tuple[int, str]] = []
-    comments: list[str] = []
+    comments: dict[int, str] = {}
     separator, gap = "", 0
     for number, line in _lines_joined_across_quotes(text, where):
         plain = line.strip()
@@ -203,8 +203,7 @@ def _parse_general(text: str, where: str) -> TextTable:
         elif found := _ERROR.match(plain):
             _reject_spreadsheet_error(where, number, found[0])
         elif plain.startswith(_COMMENTS):
-            if not lines:
-                comments.append(plain)
+            comments[number] = plain
         elif not lines and plain[:4].lower() == "sep=" and len(plain) == 5:
             separator = plain[4]  # for Excel
         else:
@@ -220,6 +219,7 @@ def _parse_general(text: str, where: str) -> TextTable:
         ]
     else:
         rows = _split_on_separator(lines, bodies, separator, where)
+    _reject_names_as_comments(comments, rows, separator, where)
     kept = [k for k, row in enumerate(rows) if any(row)]
     empty = next((k for k, row in enumerate(rows) if not any(row)), 0)
     gap = min(filter(None, (gap, empty)), default=0)
@@ -234,9 +234,23 @@ def _parse_general(text: str, where: str) -> TextTable:
         widths=np.array(widths, dtype=np.int64),
         separator=separator,
         extras={i: extras[k] for i, k in enumerate(kept) if k in extras},
-        comments=tuple(comments),
+        comments=tuple(x for k, x in comments.items() if not lines or k < lines[0][0]),
         gap=gap,
     )
+
+
+def _reject_names_as_comments(
+    comments: dict[int, str], rows: list[list[str]], separator: str, where: str
+) -> None:
+    """Reject a comment whose first field is a name in other rows, such as ``#lab``."""
+    if not comments:
+        return
+    names = {field for row in rows for field in row[:3]}.difference(_COMMENTS)
+    for number, comment in comments.items():
+        first, *others = comment.split(None if separator == BLANKS else separator)
+        if others and first.strip() in names:
+            needed = "a comment or an edge, not both"
+            reject_line(where, number, needed, comment, "put its first name in quotes")
 
 
 def _lines_joined_across_quotes(text: str, where: str) -> list[tuple[int, str]]:
