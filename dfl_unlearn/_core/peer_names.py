@@ -5,11 +5,35 @@ source graph. Everything is stored by index.
 """
 
 import difflib
+import re
 import unicodedata
 from collections.abc import Sequence
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.errors import UnknownPeerError
+
+_LINE_END = re.compile(r"\s*[\t\n\r]\s*")
+# Joiners, word separators and direction marks, with which Persian, Indic, Khmer,
+# Mongolian and Hebrew are spelled. None of them overrides the direction of a text.
+_SPELLING = frozenset("\u061c\u180e\u200b\u200c\u200d\u200e\u200f\u2060")
+
+
+def to_single_line(name: str) -> str:
+    """Replace line breaks and tabs by spaces; yEd writes multi-line labels."""
+    return _LINE_END.sub(" ", name).strip() if _LINE_END.search(name) else name
+
+
+def as_label(name: str) -> str:
+    """Return a name in one line, without the controls that its script does not need."""
+    line = to_single_line(name)
+    if (visible := validate.strip_control_chars(line)).isascii():
+        return visible
+    return "".join(x for x in line if x in _SPELLING or validate.strip_control_chars(x))
+
+
+def visible_name(name: str) -> str:
+    """Return a name as messages show it, in one Unicode form."""
+    return _normalize_unicode(validate.strip_control_chars(to_single_line(name)))
 
 
 def has_names(labels: Sequence[str]) -> bool:
@@ -39,15 +63,11 @@ def format_peer_id(labels: Sequence[str], peer: int) -> str:
 
 
 def find_peer(name: str, labels: Sequence[str]) -> int:
-    """Return the index of the peer with a name, up to Unicode normalisation."""
-    found = [peer for peer, label in enumerate(labels) if label == name]
-    if not found:
-        same = _normalize_unicode(name)
-        found = [
-            peer
-            for peer, label in enumerate(labels)
-            if _normalize_unicode(label) == same
-        ]
+    """Return the index of the peer with a name, or else with one that looks alike."""
+    for spelled in (str, _normalize_unicode, visible_name):
+        same = spelled(name)
+        if found := [i for i, label in enumerate(labels) if spelled(label) == same]:
+            break
     if len(found) > 1:
         numbers = ", ".join(map(str, found[:10]))
         raise UnknownPeerError(

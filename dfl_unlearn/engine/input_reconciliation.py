@@ -7,6 +7,7 @@ import numpy as np
 from torch import nn
 
 from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import as_label, visible_name
 from dfl_unlearn.data.float_labels import (
     distinct_integer_targets,
     original_label_range,
@@ -33,7 +34,6 @@ from dfl_unlearn.models.modules.earlier_rules import follows_present_rules
 from dfl_unlearn.models.multi_input import data_for_model, unpacking
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.peer_departure import without_peer
-from dfl_unlearn.topology.peer_order import to_single_line
 from dfl_unlearn.topology.schedules import resolve_schedule
 from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
 
@@ -71,13 +71,11 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
         return topology, data.arranged(labels)
     numbers = tuple(map(str, range(data.n)))
     if labels == numbers:
-        shown = tuple(
-            validate.strip_control_chars(to_single_line(name)) for name in names
-        )
-        return replace(topology, labels=shown), data
-    if names == numbers:
+        return replace(topology, labels=tuple(map(as_label, names))), data
+    ours, theirs = [*map(visible_name, names)], [*map(visible_name, labels)]
+    if names == numbers or ours == theirs:  # the labels may come from these names
         return topology, data
-    if shared or set(map(str.casefold, names)) & set(map(str.casefold, labels)):
+    if shared or set(map(str.casefold, ours)) & set(map(str.casefold, theirs)):
         raise DataError(
             "data: must use the same peer names as the topology, got "
             f"{validate.safe_repr(sorted(set(names) - set(labels))[:10])} where the "

@@ -18,7 +18,12 @@ from numpy.typing import NDArray
 from scipy.sparse import coo_array, csr_array, issparse
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import format_peer, resolve_peer
+from dfl_unlearn._core.peer_names import (
+    as_label,
+    format_peer,
+    resolve_peer,
+    to_single_line,
+)
 from dfl_unlearn.errors import (
     ResourceError,
     TopologyError,
@@ -27,7 +32,6 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.topology import mixing as _mixing
 from dfl_unlearn.topology.adjacency import adjacency_matrix, hop_distances
 from dfl_unlearn.topology.mixing import Stochastic, mixing_rules
-from dfl_unlearn.topology.peer_order import to_single_line
 from dfl_unlearn.topology.positions import (
     Positions,
     graph_positions,
@@ -509,7 +513,7 @@ def _check_labels(labels: tuple[str, ...], n: int) -> None:
             return
     for peer, label in enumerate(labels):
         validate.of_type(str, **{f"labels[{peer}]": label})
-        if validate.strip_control_chars(label) != label:
+        if as_label(label) != label:
             raise TopologyError(
                 f"labels[{peer}]: must have no control characters, "
                 f"got {validate.safe_repr(label)}"

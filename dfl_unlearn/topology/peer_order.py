@@ -17,7 +17,6 @@ Order = Literal["file", "name"]
 ORDERS: tuple[Order, ...] = ("file", "name")
 
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
-_LINE_END = re.compile(r"\s*[\t\n\r]\s*")
 _DIGITS = re.compile(r"([0-9]+)")
 
 
@@ -72,8 +71,3 @@ def natural_sort_key(name: str) -> tuple[Any, ...]:
     for digits, text in zip(counts, parts[2::2], strict=True):
         key += [len(digits), digits, text]
     return tuple(key), name
-
-
-def to_single_line(name: str) -> str:
-    """Replace line breaks and tabs by spaces; yEd writes multi-line labels."""
-    return _LINE_END.sub(" ", name).strip() if _LINE_END.search(name) else name

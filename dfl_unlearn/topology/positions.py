@@ -9,9 +9,8 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn._core.peer_names import as_label, format_peer
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.topology.peer_order import to_single_line
 
 Positions = Mapping[Any, ArrayLike] | ArrayLike
 """Node or peer -> (x, y), as from NetworkX's layouts, or an array ``(N, 2)``."""
@@ -84,7 +83,7 @@ def _positions_by_peer(
     positions: Mapping[Any, Any], labels: Sequence[str]
 ) -> list[Any]:
     """Look up positions by name or by index, whichever covers more peers."""
-    named = {to_single_line(str(node)): value for node, value in positions.items()}
+    named = {as_label(str(node)): value for node, value in positions.items()}
     return min(
         [named.get(name) for name in labels],
         [positions.get(peer) for peer in range(len(labels))],

@@ -18,6 +18,7 @@ import networkx as nx
 
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.text_file import read_bytes, to_utf8
+from dfl_unlearn._core.peer_names import as_label, to_single_line
 from dfl_unlearn.errors import (
     InputFileError,
     InputTooLargeError,
@@ -26,7 +27,7 @@ from dfl_unlearn.errors import (
     UnsafeFormatError,
     UnsupportedFormatError,
 )
-from dfl_unlearn.topology.peer_order import order_by_file, order_by_name, to_single_line
+from dfl_unlearn.topology.peer_order import order_by_file, order_by_name
 from dfl_unlearn.topology.readers.adjacency_list import read_adjacency_list, read_metis
 from dfl_unlearn.topology.readers.adjacency_matrix import read_array_file
 from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, edges_from_networkx
@@ -225,7 +226,7 @@ def normalize_names(names: tuple[str, ...], where: str) -> tuple[str, ...]:
         return names
     plain = tuple(unicodedata.normalize("NFC", to_single_line(name)) for name in names)
     for name in plain:
-        if validate.strip_control_chars(name) != name:
+        if as_label(name) != name:
             raise TopologyError(
                 f"{where}: node names must have no control characters, "
                 f"got {ascii(name)[:200]}; rename the node"
