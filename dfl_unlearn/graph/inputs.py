@@ -25,7 +25,6 @@ Chosen = str | Iterable[Hashable] | None
 """A node selection: the name of a boolean attribute, node names, a mask, or None."""
 
 _PARTS = ("train", "val", "test")
-_MOST_GRADES = 10  # fractions that may well be classes, such as half stars
 _MOST_NAMES = 10
 _LOG = logging.getLogger(__name__)
 
@@ -263,10 +262,8 @@ def _encode_labels(
             f"values at {len(given)} nodes; name the attribute with the classes"
         )
     fractions = [x for x in found if isinstance(x, float) and not x.is_integer()]
-    if fractions and classes is None:
+    if fractions and classes is None:  # they may well be classes, such as half stars
         remedy = "graphs have no regression, so bin the values, or list them as classes"
-        if len(found) > _MOST_GRADES:
-            raise DataError(f"label: must be a class, got {min(fractions)}; {remedy}")
         _LOG.warning("label: %s counts as a class; %s", min(fractions), remedy)
     order = sorted(found, key=_label_sort_key)
     numbers = {each: number for number, each in enumerate(order)}

@@ -10,7 +10,7 @@ import torch
 from scipy.sparse import csr_array
 
 import dfl_unlearn as dfl
-from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.graph import Gcn, from_networkx, load_graph, partition_graph, peers_of
 
 PARTS = partition_graph(load_graph("karate"), 3, "random")
@@ -36,12 +36,14 @@ def test_a_module_is_no_backbone():
         peers_of(PARTS, torch.nn.Linear(34, 2))
 
 
-def test_fractional_targets_are_classes_only_if_declared():
+def test_fractional_targets_are_classes_with_a_warning_unless_declared(caplog):
     network, ratings = nx.cycle_graph(90), [1 + k / 10 for k in range(15)]
     nx.set_node_attributes(network, {k: ratings[k % 15] for k in network}, "rating")
-    with pytest.raises(DataError, match="no regression"):
-        from_networkx(network, "rating")
-    assert from_networkx(network, "rating", classes=ratings).num_classes == 15
+    declared = from_networkx(network, "rating", classes=ratings)
+    assert declared.y.tolist() == [k % 15 for k in network]
+    assert "no regression" not in caplog.text
+    assert from_networkx(network, "rating").fingerprint() == declared.fingerprint()
+    assert "no regression" in caplog.text
 
 
 @pytest.mark.parametrize("scale", [1.0, 0.2])
