@@ -3,7 +3,16 @@
 import pytest
 from torch import nn
 
-from dfl_unlearn import ForgetRequest, PeerData, load_run, resume, simulate, unlearn
+from dfl_unlearn import (
+    FaultPlan,
+    ForgetRequest,
+    PeerData,
+    ScheduledChurn,
+    load_run,
+    resume,
+    simulate,
+    unlearn,
+)
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.experiment import build_parts, read_experiment
 from dfl_unlearn.models.linearize import linearized
@@ -35,6 +44,21 @@ def test_the_number_follows_from_what_is_kept(tmp_path, data, model, number):
     run = simulate(ring, data, model or plain, CONFIG, folder=tmp_path)
     assert manifest(tmp_path)["format"] == number
     assert load_run(tmp_path, model=model).digest == run.digest
+
+
+@pytest.mark.parametrize(("owner", "departed", "number"), [(2, (2,), 7), (0, (), 4)])
+def test_a_request_that_misses_a_departed_peer_has_format_7(
+    tmp_path, owner, departed, number
+):
+    events = ((1, 2, "leave"),) if departed else ((1, 2, "down"), (2, 2, "up"))
+    faults = FaultPlan(models=(ScheduledChurn(events=events),))
+    data = PeerData.load("gaussian-classes", peers=4)
+    config = SimulationConfig(rounds=3, faults=faults)
+    run = simulate("ring", data, "logistic", config, folder=tmp_path)
+    outcome = unlearn(run, ForgetRequest.whole_peer(owner), "retrain", folder=tmp_path)
+    outcomes.commit_outcome(outcome)
+    assert manifest(tmp_path)["format"] == number
+    assert load_run(tmp_path).carried_out[0].departed == departed
 
 
 def test_a_departure_raises_the_number_as_its_commit_begins(tmp_path, monkeypatch):

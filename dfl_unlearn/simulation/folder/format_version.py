@@ -42,6 +42,8 @@ GRAPH = "graph"
 """Key of what was removed from a GNN's graph, and of the remaining graph's hash."""
 CONTENTS = "contents"
 """Key in a data entry with the digest of the graph or texts that the model holds."""
+PROMPT = "prompt"
+"""Key of the digest of the tokens that a language model puts around a question."""
 ERASED, ERASING = "erased", "erasing"
 """Keys of the number of erased requests, and of the personal state's former digest."""
 ERASED_STATE = "erased_state"
@@ -59,6 +61,9 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
         return {**manifest, NEXT: coming, "format": coming["format"]}
     if INPUTS_CORRECTED in manifest:
         return {**manifest, "format": 8}
+    requests = manifest.get("carried_out", ())
+    if PROMPT in manifest or any("departed" in past for past in requests):
+        return {**manifest, "format": 7}
     if CONTENTS in manifest["data"]:
         return {**manifest, "format": 6}
     if GRAPH in manifest or LAYERS in manifest:

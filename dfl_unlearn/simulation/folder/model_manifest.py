@@ -53,12 +53,12 @@ from dfl_unlearn.simulation.folder.format_version import (
     GRAPH,
     INPUTS_CORRECTED,
     LAYERS,
+    PROMPT,
     RULES,
 )
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 START = "start.safetensors"
-PROMPT = "prompt"
 
 
 def write_initial_params(folder: RunFolder, model: FlatModel) -> str | None:
