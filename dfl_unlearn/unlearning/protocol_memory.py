@@ -1,5 +1,7 @@
 """The least memory that a protocol needs, which is checked before it starts."""
 
+from numbers import Integral
+
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.memory_estimate import (
     MemoryComponent,
@@ -21,7 +23,8 @@ def protocol_memory(run: TrainedRun, protocol: UnlearningProtocol) -> MemoryEsti
             remedy="fewer peers or a smaller model",
         )
     ]
-    if any(getattr(protocol, option, 0) for option in _ROUNDS):
+    rounds = (getattr(protocol, option, 0) for option in _ROUNDS)
+    if any(isinstance(x, Integral) and x for x in rounds):  # a user's may be anything
         parts.append(state_buffers_memory(run.data, run.model, run.config))
     what = f"protocol: {n} peers x {size} parameters in {label_of(protocol)}"
     return MemoryEstimate(what=what, held=0, parts=tuple(parts))
