@@ -71,7 +71,7 @@ from dfl_unlearn.unlearning.checks import (
     check_request_kind,
     pre_release_message_guard,
 )
-from dfl_unlearn.unlearning.chosen_options import choose_options, with_options
+from dfl_unlearn.unlearning.chosen_options import completed_options, with_options
 from dfl_unlearn.unlearning.contracts import (
     Outcome,
     UnlearningProtocol,
@@ -465,9 +465,7 @@ class _UnlearningAttempt:
         run = visible_to(protocol, run)
         if support_of(protocol).reads is None and has_plain_settings(protocol):
             run = WatchedRun.of(run)
-        # Stored choices stay. An earlier release stored only some, or none.
-        chosen = choose_options(with_options(protocol, self.chosen), run)
-        chosen = dict(sorted({**chosen, **self.chosen}.items()))
+        chosen = completed_options(protocol, self.chosen, run)
         executed = with_options(protocol, chosen)
         began = read_work_clock()
         with limited_threads(run.config.threads), phase(label_of(protocol)):

@@ -80,6 +80,17 @@ def choose_options(protocol: object, run: TrainedRun) -> dict[str, Any]:
     return {} if choose is None else dict(choose(run))
 
 
+def completed_options(
+    protocol: object, stored: Mapping[str, Any], run: TrainedRun
+) -> dict[str, Any]:
+    """Return an attempt's stored options, and those that its release did not store."""
+    chosen = choose_options(with_options(protocol, stored), run)
+    options = {**chosen, **stored}
+    if active_release() <= VERSION_0_5 and chosen.get("solver") == "convex":
+        options["solver"] = "convex"  # it stored a network's solver for any model
+    return dict(sorted(options.items()))
+
+
 def with_options(protocol: P, options: Mapping[str, Any]) -> P:
     """Return a validated copy with other fields; a subclass keeps its attributes."""
     if not options:

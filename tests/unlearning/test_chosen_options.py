@@ -21,6 +21,7 @@ from dfl_unlearn.unlearning.algorithm_release import (
 )
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols import fast_retrain
+from dfl_unlearn.unlearning.storage import attempt_folders
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 from dfl_unlearn.unlearning.storage.state_recovery import resume_and_replay_requests
 
@@ -31,6 +32,7 @@ TOKENS = [("logistic", dfl.RrDu(hops=30)), ("mlp", dfl.FastRetrain(hops=30))]
 READ_THE_RELEASE = {
     # They resolve a protocol's options.
     "chosen_options.chosen_earlier_steps",
+    "chosen_options.completed_options",
     "correction_solvers.subsamples_by_default",
     "fast_retrain.chosen_options",
     "one_shot_newton.chosen_options",
@@ -123,6 +125,25 @@ def test_the_fields_alone_repeat_what_an_earlier_release_did(model, protocol):
     assert list(now.messages) == list(earlier.messages)
     with pytest.raises(DflUnlearnError, match=r"earlier_steps.*'other'"):
         replace(protocol, earlier_steps=("other",))
+
+
+def test_a_killed_attempt_of_0_5_names_the_solver_that_finished_it(
+    tmp_path, monkeypatch
+):
+    def kill(*_):
+        raise KeyboardInterrupt
+
+    run = trained("logistic", tmp_path)
+    with monkeypatch.context() as patch, algorithms_of(VERSION_0_5):
+        patch.setattr(attempt_folders.OutcomeFolder, "chosen_options", kill)
+        patch.setattr(attempt_folders, "choose_options", lambda *_: {"solver": "token"})
+        with pytest.raises(KeyboardInterrupt):
+            dfl.unlearn(run, PEER, "fast-retrain", folder=tmp_path)
+    (file,) = tmp_path.glob("outcomes/*/attempt.json")
+    outcome = dfl.unlearn(run, PEER, "fast-retrain", folder=tmp_path)
+    assert list(tmp_path.glob("outcomes/*/attempt.json")) == [file]
+    assert outcome.chosen["solver"] == "convex"
+    assert load_outcomes(run)[0].chosen == outcome.chosen
 
 
 def test_a_solver_that_does_not_suit_the_model_is_refused_or_named():
