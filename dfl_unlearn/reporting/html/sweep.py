@@ -212,7 +212,7 @@ def _reproduction_block(plan: Mapping[str, Any]) -> Html:
     """Return the configuration file and the command that reproduce the sweep."""
     if "base" not in plan:
         return Html()
-    plan = without_ids(plan)
+    plan = without_ids(plan, {})
     asked = {
         key: plan[key]
         for key in ("mode", "samples", "seeds")

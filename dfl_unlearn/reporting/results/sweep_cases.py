@@ -175,9 +175,10 @@ def read_sweep_plan(root: Path) -> Mapping[str, Any]:
     return found
 
 
-def without_ids(plan: Mapping[str, Any], *, axes_only: bool = False) -> dict[str, Any]:
-    """Return a plan in which a number replaces each list of ids, nodes or edges."""
-    numbers: dict[str, int] = {}
+def without_ids(
+    plan: Mapping[str, Any], numbers: dict[str, int], *, axes_only: bool = False
+) -> dict[str, Any]:
+    """Return a plan in which the ``numbers`` replace lists of ids, nodes or edges."""
 
     def hidden(key: str, value: Any) -> Any:
         if isinstance(value, Mapping):

@@ -117,8 +117,12 @@ class SweepView:
             UnsupportedFormatError: If another version wrote it.
             StoreCorruptError: If a file lacks a value; the message names it.
         """
-        root = Path(folder)
-        plan = without_ids(read_sweep_plan(root), axes_only=True)
+        return cls._read(Path(folder), {})
+
+    @classmethod
+    def _read(cls, root: Path, numbers: dict[str, int]) -> "SweepView":
+        """Read a folder; joined ones share the ``numbers`` of their lists of ids."""
+        plan = without_ids(read_sweep_plan(root), numbers, axes_only=True)
         return cls(
             folders=(root,),
             name=plan["name"],
@@ -153,7 +157,8 @@ class SweepView:
                 f"folders: must be a list of sweep folders, got {folders!r}; give e.g. "
                 "['runs/first', 'runs/second']"
             )
-        views = [cls.open(folder) for folder in dict.fromkeys(map(Path, folders))]
+        numbers: dict[str, int] = {}
+        views = [cls._read(root, numbers) for root in dict.fromkeys(map(Path, folders))]
         if len(views) == 1:
             return views[0]
         names = number_repeated_names([view.name for view in views])

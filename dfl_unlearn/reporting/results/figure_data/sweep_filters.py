@@ -7,6 +7,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.figure_data.method_styles import is_selected
 from dfl_unlearn.reporting.results.figure_data.sweep_axis_labels import axis_value_text
+from dfl_unlearn.reporting.results.sweep_cases import read_sweep_plan, shown
 from dfl_unlearn.reporting.results.sweep_view import SweepView
 
 Where = Mapping[str, Any] | None
@@ -46,7 +47,26 @@ def axis_or_dimension(view: SweepView, name: str) -> str:
 def with_full_names(view: SweepView, where: Where) -> dict[str, Any]:
     """Return a filter whose keys are those of ``axis_or_dimension``."""
     validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
-    return {axis_or_dimension(view, key): x for key, x in (where or {}).items()}
+    named = {axis_or_dimension(view, key): x for key, x in (where or {}).items()}
+    return {axis: _as_in_view(view, axis, given) for axis, given in named.items()}
+
+
+def _as_in_view(view: SweepView, axis: str, given: Any) -> Any:
+    """Replace lists of ids, nodes or edges by the numbers that a view shows."""
+    if axis not in view.axes or "forget" not in axis:
+        return given
+    points = {case.name: case.point for case in view.cases}
+    numbers = {
+        str(shown(entry["point"][axis])): shown(points[entry["case"]][axis])
+        for folder in view.folders
+        for entry in read_sweep_plan(folder)["cases"]
+        if entry["case"] in points and axis in entry["point"]
+    }
+    if not isinstance(given, list | tuple):
+        return numbers.get(str(shown(given)), given)
+    if any(str(shown(one)) not in numbers for one in given):
+        given = [given] if shown(given) in numbers else given  # one list, not several
+    return [numbers.get(str(shown(one)), one) for one in given]
 
 
 def matching(settings: Sequence[Mapping[str, Any]], where: Where) -> list[bool]:

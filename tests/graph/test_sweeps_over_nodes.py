@@ -1,0 +1,36 @@
+"""A sweep hides the forgotten nodes, but still tells their lists apart."""
+
+import pytest
+
+from dfl_unlearn import Sweep, SweepView, run_sweep
+from dfl_unlearn.reporting.results.figure_data.sweep_data import SweepLines
+from tests.graph.people import CONFIG, inputs, people
+
+AXIS = "forget.0.nodes"
+
+
+@pytest.mark.long
+def test_joined_sweeps_are_selected_by_the_lists_that_were_given(tmp_path):
+    base = {
+        "topology": {"use": "path", "n": 3},
+        **inputs(people(), "sgc"),
+        "training": CONFIG,
+        "forget": [{"kind": "graph", "nodes": [1], "by": "index"}],
+        "unlearning": [{"use": "retrain"}],
+        "evaluation": {"metrics": ["test-accuracy"]},
+    }
+    for name, lists in (("first", [[31], [31, 42]]), ("second", [[42]])):
+        run_sweep(Sweep(base=base, axes={AXIS: lists}), tmp_path / name)
+    view = SweepView.join([tmp_path / "first", tmp_path / "second"])
+    one, both, other = (case.point[AXIS] for case in view.cases)
+    assert len({one, both, other}) == 3
+    assert "31" not in one + both
+    for given, expected in [
+        ([31], {one}),
+        (42, {other}),
+        ([31, 42], {one, other}),
+        ([[31, 42]], {both}),
+        (both, {both}),
+    ]:
+        lines = SweepLines(view, {"nodes": given}).lines
+        assert {line.setting[AXIS] for line in lines} == expected
