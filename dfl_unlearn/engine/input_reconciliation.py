@@ -92,7 +92,7 @@ def match_peer_names(topology: Topology, data: PeerData) -> tuple[Topology, Peer
     return topology, data
 
 
-def owner_refusal(data: PeerData, model: FlatModel) -> UnsupportedModelError | None:
+def owner_refusal(data: PeerData, model: object) -> UnsupportedModelError | None:
     """Return the error for a GNN that was cut for the data of another partition."""
     if not isinstance(model, ModelOnGraph) or model.cut_ratio is None:
         return None

@@ -16,6 +16,7 @@ from dfl_unlearn.engine.input_reconciliation import (
     bind_topology_schedule,
     float_labels_to_classes,
     match_peer_names,
+    owner_refusal,
 )
 from dfl_unlearn.errors import (
     DflUnlearnError,
@@ -94,7 +95,8 @@ def build_parts(
         if active_release() <= VERSION_0_4 and isinstance(given, FlatModel):
             given = given.without_stored_start().with_whole_batches()
         data = float_labels_to_classes(given, data)
-        model = copy(as_model(given, data))
+        # Such a pair may not fit in other ways, but fails only when its case begins.
+        model = copy(given if owner_refusal(data, given) else as_model(given, data))
         model.sweep_key = experiment.model.fields["name"]
         return topology, data, model
     with _prefix_errors_with_key_path(model=tuple(experiment.model.fields)):

@@ -27,11 +27,13 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.partition import partitions
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.failures.plan import FaultModel, fault_models
+from dfl_unlearn.engine.input_reconciliation import owner_refusal
 from dfl_unlearn.engine.trainers.interface import Trainer
 from dfl_unlearn.engine.trainers.least_squares import with_least_squares_trainer
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import (
     ConfigError,
+    DflUnlearnError,
 )
 from dfl_unlearn.experiment.build_components import build_parts
 from dfl_unlearn.experiment.definition import Experiment
@@ -272,7 +274,12 @@ def _expand_converge_setting(table: Mapping[str, Any], where: str) -> dict[str, 
         {**table, "training": {**given, "converge": False}}, where
     )
     _, data, model = build_parts(_small_proxy_dataset(experiment))
-    config = converging(data, model, rounds=given.get("rounds"))
+    try:
+        config = converging(data, model, rounds=given.get("rounds"))
+    except DflUnlearnError:
+        if owner_refusal(data, model):  # only this case fails, when it begins
+            return plain
+        raise
     chosen = settings_to_dicts(config, _REGISTRIES.values())
     own = given.get("local", {})
     local = chosen["local"]

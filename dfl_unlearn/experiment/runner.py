@@ -107,8 +107,8 @@ def run_experiment(
             parts = build_parts(
                 experiment, max_graph_mb=max_graph_mb, occasion=occasion
             )
+        check_owners(*parts[1:])
         plan = plan_training(*parts, experiment.training, experiment.execution)
-        check_owners(plan.data, plan.model)
         check_requests(experiment, *parts, any_suffices=study is not None)
         if experiment.report.tensorboard:
             check_installed()

@@ -23,7 +23,13 @@ from dfl_unlearn import (
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.experiment import runner
 from dfl_unlearn.experiment.sweeps import benchmark as benchmark_module
-from dfl_unlearn.graph import GraphParts, from_networkx, peers_of
+from dfl_unlearn.graph import (
+    GraphParts,
+    from_networkx,
+    load_graph,
+    partition_graph,
+    peers_of,
+)
 from dfl_unlearn.simulation import simulator
 from tests.graph.people import CONFIG, people, without
 
@@ -150,9 +156,11 @@ def test_in_a_study_a_mismatch_costs_only_its_own_rows(tmp_path):
 
 
 @pytest.mark.long
-def test_a_sweep_fails_only_the_mismatched_case(tmp_path):
-    base = {"topology": {"use": "path", "n": 3}, "data": DATA, "training": CONFIG}
-    run_sweep(Sweep(base=base, axes={"model": [MODEL, OTHER_MODEL]}), tmp_path)
+def test_a_sweep_fails_only_the_case_with_another_graphs_model(tmp_path):
+    _, karate = peers_of(partition_graph(load_graph("karate"), 3), "sgc")
+    base = {"topology": {"use": "path", "n": 3}, "data": DATA}
+    base["training"] = {"converge": True, "rounds": 2}
+    run_sweep(Sweep(base=base, axes={"model": [MODEL, karate]}), tmp_path)
     (failure,) = failed_cases(tmp_path).values()
     assert failure.error == "UnsupportedModelError"
     assert len(list(tmp_path.glob("cases/*"))) == 1
