@@ -59,9 +59,9 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     if manifest.get(NEXT):  # any reader of the folder would complete this commit
         coming = _with_format_version(manifest[NEXT])
         return {**manifest, NEXT: coming, "format": coming["format"]}
-    if INPUTS_CORRECTED in manifest:
-        return {**manifest, "format": 8}
     requests = manifest.get("carried_out", ())
+    if INPUTS_CORRECTED in manifest or any("lasting" in past for past in requests):
+        return {**manifest, "format": 8}
     if PROMPT in manifest or any("departed" in past for past in requests):
         return {**manifest, "format": 7}
     if CONTENTS in manifest["data"]:
