@@ -54,6 +54,7 @@ from dfl_unlearn.models.modules.explicit_generator_dropout import (
     Dropout,
     dropout_generator,
     training_mode_if_dropout,
+    updates_statistics,
 )
 from dfl_unlearn.models.modules.float64_support import (
     DtypeAdapter,
@@ -1166,11 +1167,13 @@ class FlatModel:
         if not self.uses_training_mode or dropout_generator() is None:
             outputs = self._call_module(own, features)
         else:
+            updates = bool(statistics) and updates_statistics()
             with training_mode_if_dropout(
-                self._module, features.device, statistics=bool(statistics)
+                self._module, features.device, statistics=updates
             ):
                 outputs = self._call_module(own, features)
-            self.statistics.write(own, named)
+            if updates:
+                self.statistics.write(own, named)
         return self._check_and_squeeze_outputs(outputs, len(features))
 
     def _call_module(self, own: Mapping[str, Tensor], features: Tensor) -> Tensor:

@@ -31,7 +31,10 @@ from dfl_unlearn.engine.trained_run import TrainedRun, continuation_config
 from dfl_unlearn.models.curvature.objective_and_operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.loop_fallback import per_sample_gradients
-from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    dropout_enabled,
+    dropout_generator,
+)
 from dfl_unlearn.models.offloading import offloaded, offloading_to
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.algorithm_release import VERSION_0_4, active_release
@@ -126,9 +129,17 @@ class BatchGradients:
             kernel.use_store(store.inputs, store.labels)
 
     def mean(self, params: Tensor, rows: Rows) -> Tensor:
-        """Return the mean gradient of the samples, in evaluation mode."""
+        """Return the mean gradient of the samples.
+
+        The model is in evaluation mode, except in ``ProtocolContext.training_mode``.
+        """
         self._on_read(rows)
         model, on_cpu = self._model, self.device == _CPU
+        if dropout_generator() is not None and len(rows) > model.rows_at_a_time:
+            # Masks depend on the size of a pass, so every kernel gets the same passes.
+            parts = np.array_split(rows, -(-len(rows) // model.rows_at_a_time))
+            terms = (len(part) / len(rows) * self.mean(params, part) for part in parts)
+            return reduce(Tensor.add_, terms)
         if self.compiled:  # a step from rest leaves the gradient in the velocity
             theta = self._row.copy_(params.detach())[None]
             velocity = torch.zeros_like(theta)
@@ -154,7 +165,8 @@ class BatchGradients:
         The parts and the order of their sum depend only on the number of samples.
         """
         count = min(_MOST_PARTS, len(rows) // _LEAST_PART)
-        if not self.compiled or count < 2:
+        has_masks = dropout_generator() is not None  # parts would draw other ones
+        if not self.compiled or count < 2 or has_masks:
             return self.mean(params, rows)
         self._on_read(rows)
         count = 1 << (count.bit_length() - 1)  # a power of two suits most machines

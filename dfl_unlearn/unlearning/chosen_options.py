@@ -23,6 +23,7 @@ from dfl_unlearn.unlearning.support import optional_method
 P = TypeVar("P")
 
 AGAINST_ARCS = "against_arcs"
+EVALUATION_MODE = "evaluation_mode"
 NO_AUGMENTATION = "no_augmentation"
 OTHER_FAULTS = "other_faults"
 _FIRST_RELEASE = 1
@@ -47,6 +48,7 @@ _LAST_RELEASE = {
     "undivided_batch": VERSION_0_5,
     "short_for_many_classes": VERSION_0_5,
     OTHER_FAULTS: VERSION_0_6,
+    EVALUATION_MODE: VERSION_0_6,
 }
 """The last release that took each of the ``earlier_steps``."""
 
@@ -62,9 +64,18 @@ def chosen_earlier_steps(
         applies = not run.keyed if last == _FIRST_RELEASE else active_release() <= last
         if name == AGAINST_ARCS:
             applies = applies and run.topology.directed and run.config.faults.unreliable
+        if name == EVALUATION_MODE:
+            applies = applies and run.model.drops
         if applies:
             steps.add(name)
     return {"earlier_steps": tuple(sorted(steps))} if steps else {}
+
+
+def steps_in_evaluation_mode(protocol: object, run: TrainedRun) -> bool:
+    """Return whether a protocol keeps that step; a user's follows the release."""
+    stated = getattr(protocol, "earlier_steps", ())
+    chosen = chosen_earlier_steps(stated, (EVALUATION_MODE,), run)
+    return EVALUATION_MODE in chosen.get("earlier_steps", ())
 
 
 def check_earlier_steps(stated: tuple[str, ...], possible: tuple[str, ...]) -> None:

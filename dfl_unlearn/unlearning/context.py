@@ -40,6 +40,10 @@ from dfl_unlearn.errors import (
     SensitivityUnprovenError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    dropout_enabled,
+    per_peer_dropout,
+)
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
@@ -49,7 +53,7 @@ from dfl_unlearn.unlearning.certificates.shared_assumptions import (
     owner_ledger_names,
     release_recipients,
 )
-from dfl_unlearn.unlearning.chosen_options import AGAINST_ARCS
+from dfl_unlearn.unlearning.chosen_options import AGAINST_ARCS, steps_in_evaluation_mode
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.declared_reads import WatchedRun, without_older_state
 from dfl_unlearn.unlearning.hyperparameter_checks import check_round_counts
@@ -229,6 +233,27 @@ class ProtocolContext:
         if not model.equal(state.params[index]):
             self._state = PeerState(params=state.params.clone(), round=state.round)
             self._state.params[index] = model
+
+    @cached_property
+    def has_random_steps(self) -> bool:
+        """Whether ``training_mode`` has an effect on this run's model."""
+        run = self._run
+        return run.model.random and not steps_in_evaluation_mode(self._protocol, run)
+
+    @contextmanager
+    def training_mode(self, peer: int, step: int) -> Iterator[None]:
+        """Run ``run.model`` and ``gradients`` in training mode during the block.
+
+        Its random numbers follow from the run's seed, the request, the peer and the
+        step. Batch normalization only reads its running statistics.
+        """
+        if not self.has_random_steps:
+            yield
+            return
+        name = self.request.request_id
+        masks = self.rng.torch("dropout", who=peer, request=name, round=step)
+        with dropout_enabled(masks, statistics=False), per_peer_dropout([masks]):
+            yield
 
     def gradients(self, *, exact: bool = False) -> BatchGradients:
         """Return flat gradients on samples of ``run``; count them with ``compute``.

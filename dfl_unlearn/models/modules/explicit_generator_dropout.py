@@ -19,17 +19,24 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
 _GENERATOR: ContextVar[torch.Generator | None] = ContextVar("dropout", default=None)
+_UPDATES_STATISTICS: ContextVar[bool] = ContextVar("statistics", default=True)
 _TURNS: ContextVar[Sequence[torch.Generator]] = ContextVar("turns", default=())
 
 
 @contextmanager
-def dropout_enabled(generator: torch.Generator) -> Iterator[None]:
-    """Enable dropout, with masks drawn from a CPU generator."""
-    token = _GENERATOR.set(generator)
+def dropout_enabled(
+    generator: torch.Generator | None, *, statistics: bool = True
+) -> Iterator[None]:
+    """Enable dropout, with masks drawn from a CPU generator; None disables it.
+
+    Without ``statistics``, batch normalization only reads its running statistics.
+    """
+    token, updates = _GENERATOR.set(generator), _UPDATES_STATISTICS.set(statistics)
     try:
         yield
     finally:
         _GENERATOR.reset(token)
+        _UPDATES_STATISTICS.reset(updates)
 
 
 @contextmanager
@@ -48,6 +55,11 @@ def per_peer_dropout(generators: Sequence[torch.Generator]) -> Iterator[None]:
 def dropout_generator() -> torch.Generator | None:
     """Return the generator set by ``dropout_enabled``; None outside training steps."""
     return _GENERATOR.get()
+
+
+def updates_statistics() -> bool:
+    """Return whether a pass in training mode includes batch normalization."""
+    return _UPDATES_STATISTICS.get()
 
 
 def peer_dropout_generators() -> Sequence[torch.Generator]:

@@ -127,7 +127,8 @@ class BoundaryShrink:
     ) -> Tensor:
         """Return FGSM adversarial examples: one signed gradient step on the inputs."""
         x = as_float_inputs(data.inputs, work.flat.dtype).detach().requires_grad_()
-        loss = functional.cross_entropy(work.logits(x), data.labels, reduction="sum")
+        logits = work.model.named_logits(work.leaves, x)  # in evaluation mode
+        loss = functional.cross_entropy(logits, data.labels, reduction="sum")
         work.sample_gradients += len(data)
         (slope,) = torch.autograd.grad(loss, x)
         step = self.bound * (high - low)

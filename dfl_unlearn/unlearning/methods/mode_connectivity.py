@@ -43,7 +43,8 @@ def fit_bezier_control_point(
     for _ in range(steps):
         if work.spent():
             break
-        value = loss(quadratic_bezier_point(start, moved, end, t))
+        with work.training_mode():
+            value = loss(quadratic_bezier_point(start, moved, end, t))
         work.sample_gradients += rows
         (moved.grad,) = torch.autograd.grad(value, [moved])
         step_optimizer(steps_of)

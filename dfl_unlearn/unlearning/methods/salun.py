@@ -137,5 +137,6 @@ def _mean_gradient(work: LocalWork, data: TensorBatch, size: int | None) -> Tens
     """
     total = torch.zeros_like(work.task.params)
     for batch in work.batches(data, size):
-        total += work.gradient(work.losses(batch).sum(), len(batch))
+        losses = work.model.named_sample_losses(work.leaves, batch)  # evaluation mode
+        total += work.gradient(losses.sum(), len(batch))
     return total / len(data)

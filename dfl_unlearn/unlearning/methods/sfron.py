@@ -179,6 +179,7 @@ def _batch_fisher_diagonal(
     """
     total, count = torch.zeros_like(work.task.params), 0
     for batch in work.batches(data, size, draw=draw):
-        total += work.gradient(work.losses(batch).mean(), len(batch)).square()
+        losses = work.model.named_sample_losses(work.leaves, batch)  # evaluation mode
+        total += work.gradient(losses.mean(), len(batch)).square()
         count += 1
     return total / max(1, count)

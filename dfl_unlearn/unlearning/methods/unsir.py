@@ -150,7 +150,8 @@ class Unsir:
         for _ in range(self.noise_steps):
             if work.spent():
                 break
-            loss = functional.cross_entropy(work.logits(noise), label)
+            logits = work.model.named_logits(work.leaves, noise)  # in evaluation mode
+            loss = functional.cross_entropy(logits, label)
             target = self.noise_decay * noise.square().mean() - loss
             work.sample_gradients += self.noise_rows
             (noise.grad,) = torch.autograd.grad(target, noise)

@@ -32,6 +32,7 @@ from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5, active_release
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import (
+    EVALUATION_MODE,
     NO_AUGMENTATION,
     check_earlier_steps,
     chosen_earlier_steps,
@@ -183,7 +184,7 @@ class FastRetrain(SupportAttributes):
             was_summed = active_release() == VERSION_0_5 and was_summed_in_0_5(run)
             solver = "summed" if was_summed else "token"
         options: dict[str, Any] = {"solver": solver}
-        possible: tuple[str, ...] = EARLIER_STEPS
+        possible: tuple[str, ...] = (*EARLIER_STEPS, EVALUATION_MODE)
         if solver == "token":
             options |= chosen_token_options(self._walk(), run, TOKEN_STEPS)
             possible = ()

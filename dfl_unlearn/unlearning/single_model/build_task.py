@@ -17,6 +17,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.tracing.local_history import peer_training_history
+from dfl_unlearn.unlearning.chosen_options import steps_in_evaluation_mode
 from dfl_unlearn.unlearning.single_model.interface import Budget, LocalTask
 
 
@@ -45,7 +46,7 @@ def local_task(
 
 
 def task_builder(
-    run: TrainedRun, request: ForgetRequest
+    run: TrainedRun, request: ForgetRequest, protocol: object = None
 ) -> Callable[..., LocalTask[TensorBatch]]:
     """Return ``local_task`` for any peer, with what all tasks share computed once."""
     request = run.resolved(request.require_samples())
@@ -56,6 +57,7 @@ def task_builder(
         asked=request.mask(run.data),
         models=personalized_params(run.state.params, run.personal),
         conditions=run.conditions(request),
+        evaluation_mode=steps_in_evaluation_mode(protocol, run),
     )
 
 
@@ -67,6 +69,7 @@ def _task_of(
     asked: NDArray[np.bool_],
     models: Tensor,
     conditions: tuple[Assumption, ...],
+    evaluation_mode: bool,
     budget: Budget | None = None,
     ledger: PrivacyLedger | None = None,
 ) -> LocalTask[TensorBatch]:
@@ -106,4 +109,5 @@ def _task_of(
             if name != PINNED
         },
         device=offloaded(torch.empty(0)).device,
+        evaluation_mode=evaluation_mode,
     )

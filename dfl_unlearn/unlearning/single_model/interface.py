@@ -107,6 +107,8 @@ class LocalTask(Generic[Data]):
             or of the model's module if either is a GPU.
         forget_only: Whether the retain set is empty and other peers repair the model,
             so that the method takes only its forget steps.
+        evaluation_mode: Whether only steps on the training objective use training
+            mode, as in attempts of version 0.6.0 and earlier.
     """
 
     model: FlatModel
@@ -128,6 +130,7 @@ class LocalTask(Generic[Data]):
     elsewhere: bool = False
     device: torch.device | None = None
     forget_only: bool = False
+    evaluation_mode: bool = False
 
     @property
     def forget_size(self) -> int:

@@ -169,7 +169,8 @@ def recorded_gradient(
     if not len(batch):
         return decay
     assert clip_norm is not None
-    each, _ = per_sample_gradients(model, params, batch.inputs, batch.labels)
+    with work.training_mode():
+        each, _ = per_sample_gradients(model, params, batch.inputs, batch.labels)
     work.sample_gradients += len(batch)
     norms = torch.linalg.vector_norm(each, dim=1)
     factor = (clip_norm / norms.clamp_min(1e-30)).clamp_max(1.0)

@@ -5,8 +5,9 @@ so that cost accounting, budgets and frozen weights work the same way for all me
 """
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Literal
 
 import numpy as np
@@ -27,11 +28,15 @@ from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 Objective = Literal["forget", "retain"]
 
-_MASKS = 2**16  # random stream of dropout; see LocalWork.generator
+# Random streams of dropout; see LocalWork.generator.
+_MASKS, _OTHER_MASKS = 2**16, 2**16 + 1
 
 
 class LocalWork:
     """The mutable parameters and cost counters of one unlearning task.
+
+    ``logits``, ``losses`` and ``features`` run in ``training_mode``, and under
+    ``torch.no_grad`` in evaluation mode.
 
     Attributes:
         task: The task; never modified.
@@ -73,6 +78,7 @@ class LocalWork:
         self.sample_gradients = 0
         self.optimizer_floats = 0
         self._rng = rng
+        self._passes = Counter[str]()
         self._began = time.perf_counter()
 
     @property
@@ -88,17 +94,34 @@ class LocalWork:
                 self._statistics.copy_(params)
             self._restore_frozen_params()
 
+    def training_mode(self, stream: str = "") -> AbstractContextManager[None]:
+        """Return a context in which the model has fresh dropout and noise.
+
+        The k-th use of every ``stream`` draws the same numbers, so a batch's ``logits``
+        and ``features`` belong to one pass. Running statistics are only read, since a
+        forget batch must not enter them.
+        """
+        trains = torch.is_grad_enabled() and not self.task.evaluation_mode
+        if not (trains and self.model.drops):
+            return nullcontext()
+        self._passes[stream] += 1
+        masks = self.generator(round=self._passes[stream], draw=_OTHER_MASKS)
+        return dropout_enabled(masks, statistics=False)
+
     def logits(self, inputs: Tensor) -> Tensor:
         """Return the outputs at the current parameters, with their graph: (B, C)."""
-        return self.model.named_logits(self.leaves, inputs)
+        with self.training_mode("logits"):
+            return self.model.named_logits(self.leaves, inputs)
 
     def losses(self, batch: TensorBatch) -> Tensor:
         """Return the data term of every sample, with its graph: ``(B,)``."""
-        return self.model.named_sample_losses(self.leaves, batch)
+        with self.training_mode("losses"):
+            return self.model.named_sample_losses(self.leaves, batch)
 
     def features(self, inputs: Tensor) -> Tensor:
         """Return the input of the feature layer, with its graph: ``(B, d)``."""
-        return self.model.named_features(self.leaves, inputs)
+        with self.training_mode("features"):
+            return self.model.named_features(self.leaves, inputs)
 
     def decay(self) -> Tensor:
         """Return the model's l2 term ``(lambda/2) ||params||^2``, with its graph."""
@@ -111,7 +134,7 @@ class LocalWork:
 
         This is a pass in training mode: it updates running statistics, and dropout uses
         a random stream specific to the step. Pass the batch's ``logits`` if another
-        loss term uses them too, so that both share one pass, in evaluation mode.
+        loss term uses them too, so that both share their pass.
         """
         model = self.model
         if logits is None:
@@ -123,10 +146,11 @@ class LocalWork:
                 mean = (
                     model.named_batch_loss(self.leaves, batch)
                     if model.coupling
-                    else self.losses(batch).mean()
+                    else model.named_sample_losses(self.leaves, batch).mean()
                 )
         else:
-            mean = self.model.losses_of(logits, batch.labels).mean()
+            with self.training_mode("objective"):  # the loss may draw, too
+                mean = model.losses_of(logits, batch.labels).mean()
         return mean + self.decay() if self.model.l2 else mean
 
     def gradient(self, loss: Tensor, rows: int) -> Tensor:

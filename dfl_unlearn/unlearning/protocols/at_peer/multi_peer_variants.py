@@ -109,7 +109,7 @@ class AllPeersVariant(RequesterVariant):
         needs_own = bool(
             {"retain_inputs", "retain_labels"} & uses_of(self.neighbours_method)
         )
-        tasks, task_of = {}, task_builder(run, request)
+        tasks, task_of = {}, task_builder(run, request, self.protocol)
         for peer in self._participating_non_owners(run, request):
             task = task_of(peer, budget=protocol.budget)
             if needs_own and not task.retain_size:

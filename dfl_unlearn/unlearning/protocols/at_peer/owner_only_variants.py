@@ -132,7 +132,7 @@ class MaintainVariant(RequesterVariant):
         steps = protocol.maintain_steps
         if protocol.budget.max_steps is not None:
             steps = min(steps, protocol.budget.max_steps)
-        task_of = task_builder(run, request)
+        task_of = task_builder(run, request, self.protocol)
         for peer in request.peers:
             task = task_of(
                 peer,

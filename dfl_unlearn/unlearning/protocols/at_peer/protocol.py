@@ -24,6 +24,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.registry import field_names
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.chosen_options import EVALUATION_MODE, chosen_earlier_steps
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.at_peer.certificate import GOSSIP
@@ -126,6 +127,8 @@ class AtPeer(AtPeerFields, SupportAttributes):
             its change up to 16 times, until its forget accuracy is at most this or its
             retain accuracy would lose ten points. Use it for samples that retraining
             would misclassify. None, or an owner without a retain set, keeps the change.
+        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
+            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import AtPeer, ForgetRequest, PeerData, simulate, unlearn
@@ -194,6 +197,10 @@ class AtPeer(AtPeerFields, SupportAttributes):
     def search_space(self, scale: SearchScale) -> SearchSpace:
         """Return what ``tune`` varies."""
         return at_peer_search_space(self, scale)
+
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the steps of an earlier release."""
+        return chosen_earlier_steps(self.earlier_steps, (EVALUATION_MODE,), run)
 
     def stronger_setting(self, run: TrainedRun, request: ForgetRequest) -> str:
         """Return a call that may forget more, or ""."""

@@ -36,6 +36,7 @@ from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.chosen_options import (
+    EVALUATION_MODE,
     check_earlier_steps,
     chosen_earlier_steps,
 )
@@ -70,7 +71,7 @@ from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_ra
 
 DEFAULT_RATE = 3.0
 """Learning rate relative to training's; chosen for an MLP under five local steps."""
-_EARLIER_STEPS = ("pseudoinverse",)
+_EARLIER_STEPS = ("pseudoinverse", EVALUATION_MODE)
 _NEGLIGIBLE = 1e-6  # relative length below which a direction is rounding error
 
 

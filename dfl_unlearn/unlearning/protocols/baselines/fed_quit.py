@@ -13,6 +13,7 @@ References:
 """
 
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,9 +21,16 @@ from torch.nn.functional import kl_div
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.models.offloading import offloaded
+from dfl_unlearn.unlearning.chosen_options import (
+    EVALUATION_MODE,
+    check_earlier_steps,
+    chosen_earlier_steps,
+)
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import baselines
 from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import (
@@ -52,6 +60,8 @@ class FedQuit(OneModelBaseline, RecoveringBaseline):
         reach: An owner's number of steps times that default rate, relative to the root
             mean square of the parameters, > 0.
         epochs: Passes over the forget set, >= 1, with training's batch size.
+        earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
+            keep; see ``contributing/formats.md``.
 
     Example:
         >>> from dfl_unlearn import FedQuit, ForgetRequest, PeerData, simulate, unlearn
@@ -65,6 +75,7 @@ class FedQuit(OneModelBaseline, RecoveringBaseline):
     learning_rate: float | None = None
     reach: float = 1.0
     epochs: int = 1
+    earlier_steps: tuple[str, ...] = ()
 
     _name = "fed-quit"
 
@@ -80,6 +91,11 @@ class FedQuit(OneModelBaseline, RecoveringBaseline):
             validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
         validate.number(reach=self.reach, above=0, error=wrong)
         validate.integer(epochs=self.epochs, at_least=1, at_most=10_000, error=wrong)
+        check_earlier_steps(self.earlier_steps, (EVALUATION_MODE,))
+
+    def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
+        """Return the steps of an earlier release."""
+        return chosen_earlier_steps(self.earlier_steps, (EVALUATION_MODE,), run)
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
         """Reject a model without classes."""
@@ -91,7 +107,7 @@ class FedQuit(OneModelBaseline, RecoveringBaseline):
         reach = self.reach * max(float(mean.square().mean().sqrt()), _LEAST_SCALE)
 
         def divergence(params: Tensor, batch: TensorBatch) -> Tensor:
-            with torch.no_grad():
+            with torch.no_grad(), dropout_enabled(None):
                 logits = run.model.predict(offloaded(mean), batch.inputs).cpu()
                 taught = teacher(logits, batch.labels)
             student = run.model.predict(params, batch.inputs).cpu().log_softmax(1)

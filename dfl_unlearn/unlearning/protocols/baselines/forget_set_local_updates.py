@@ -64,16 +64,19 @@ class ForgetSetOwners:
         """Return the mean of the owners' updates, weighted by their sample counts.
 
         Owner i takes ``steps[i]`` steps from ``start`` with ``optimizer(steps[i])``, in
-        batches of the run's size. ``round`` keys their order.
+        batches of the run's size. ``round`` keys their order and their dropout.
         """
         total = torch.zeros_like(start)
         store, work = self._run.data.store, np.zeros(len(self.sizes))
         for owner, rows in self.rows.items():
             leaf, count = start.clone().requires_grad_(), int(steps[owner])
             rule = optimizer(count).build(leaf)
-            for index in islice(self._batches(owner, round), count):
+            batches = islice(self._batches(owner, round), count)
+            for step, index in enumerate(batches, start=round * count):
                 batch = TensorBatch(store.inputs[index], store.labels[index])
-                (leaf.grad,) = torch.autograd.grad(loss(offloaded(leaf), batch), leaf)
+                with self._peers.training_mode(owner, step):
+                    value = loss(offloaded(leaf), batch)
+                (leaf.grad,) = torch.autograd.grad(value, leaf)
                 step_optimizer(rule)
                 work[owner] += len(index)
             total += len(rows) / int(self.sizes.sum()) * (leaf.detach() - start)

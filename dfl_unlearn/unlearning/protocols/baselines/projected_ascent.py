@@ -38,6 +38,7 @@ from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.algorithm_release import uses_algorithms_of_0_3
 from dfl_unlearn.unlearning.chosen_options import (
+    EVALUATION_MODE,
     check_earlier_steps,
     chosen_earlier_steps,
     resolved,
@@ -52,7 +53,7 @@ from dfl_unlearn.unlearning.protocols.baselines.forget_set_local_updates import 
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 from dfl_unlearn.unlearning.support import ProtocolSupport
 
-_EARLIER_STEPS = ("stop_at_chance",)
+_EARLIER_STEPS = ("stop_at_chance", EVALUATION_MODE)
 _UNTRAINED = 10
 _MOMENTUM = 0.9
 _GRADIENT_CLIP = 5.0
@@ -121,8 +122,8 @@ class ProjectedAscent(OneModelBaseline):
             validate.number(distance=self.distance, above=0, error=wrong)
 
     def chosen_options(self, run: TrainedRun) -> dict[str, Any]:
-        """Return the steps of an earlier release, unless a distance is stated."""
-        possible = _EARLIER_STEPS if self.distance is None else ()
+        """Return the steps of an earlier release; a distance replaces its stop."""
+        possible = _EARLIER_STEPS if self.distance is None else (EVALUATION_MODE,)
         return chosen_earlier_steps(self.earlier_steps, possible, run)
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
@@ -168,8 +169,8 @@ class ProjectedAscent(OneModelBaseline):
     ) -> tuple[Tensor, list[float]]:
         """Return the final point and the loss before each step."""
         theta, velocity, losses = centre, torch.zeros_like(centre), []
-        for batch in self._forget_batches(peers):
-            loss, gradient = _loss_and_gradient(peers.run.model, theta, batch)
+        for step, batch in enumerate(self._forget_batches(peers)):
+            loss, gradient = _loss_and_gradient(peers, theta, batch, step)
             losses.append(loss)
             clipped = gradient / max(1.0, float(gradient.norm()) / _GRADIENT_CLIP)
             velocity = _MOMENTUM * velocity + clipped
@@ -184,8 +185,8 @@ class ProjectedAscent(OneModelBaseline):
     ) -> tuple[Tensor, list[float]]:
         """Take plain steps until a batch's loss exceeds ``ln C``; see ``_ascend``."""
         theta, losses = centre, []
-        for batch in self._forget_batches(peers):
-            loss, gradient = _loss_and_gradient(peers.run.model, theta, batch)
+        for step, batch in enumerate(self._forget_batches(peers)):
+            loss, gradient = _loss_and_gradient(peers, theta, batch, step)
             if loss > math.log(peers.run.data.num_classes):
                 break
             losses.append(loss)
@@ -207,11 +208,12 @@ class ProjectedAscent(OneModelBaseline):
 
 
 def _loss_and_gradient(
-    model: FlatModel, theta: Tensor, batch: tuple[Tensor, Tensor]
+    peers: ProtocolContext, theta: Tensor, batch: tuple[Tensor, Tensor], step: int
 ) -> tuple[float, Tensor]:
     """Return a batch's mean loss, without regularization, and its gradient."""
     leaf = theta.detach().requires_grad_()
-    loss = model.sample_losses(offloaded(leaf), batch).mean()
+    with peers.training_mode(peers.request.requester, step):
+        loss = peers.run.model.sample_losses(offloaded(leaf), batch).mean()
     return loss.item(), torch.autograd.grad(loss, leaf)[0]
 
 

@@ -8,7 +8,7 @@ from dfl_unlearn.accounting.bounds.network_dp import CYFFERS_KAPPA
 from dfl_unlearn.accounting.ledger.entries import NoiseMode
 from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.unlearning.chosen_options import check_earlier_steps
+from dfl_unlearn.unlearning.chosen_options import EVALUATION_MODE, check_earlier_steps
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.hyperparameter_checks import (
     check_choices,
@@ -19,7 +19,7 @@ from dfl_unlearn.unlearning.protocols.rr_du.token_route import NaturalVisit
 from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_range
 
 Sampler = Literal["per_peer", "per_hop"]
-TOKEN_STEPS = ("no_laps", "float64_messages", "float64_convex_token")
+TOKEN_STEPS = ("no_laps", "float64_messages", "float64_convex_token", EVALUATION_MODE)
 """The ``earlier_steps`` of every token, also that of ``fast-retrain``."""
 EARLIER_STEPS = (*TOKEN_STEPS, "no_ball", "assume_training_steps")
 

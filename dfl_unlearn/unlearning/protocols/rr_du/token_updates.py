@@ -157,7 +157,10 @@ class Token:
         if not len(rows):  # the momentum still moves the model
             rows, weight = self._retain_set.keep.argmax(0, keepdims=True), 0.0
         rate = self.rule.rate * self._schedule.factor(hop / len(self.route.holders))
-        with self._local.augmented(rows, self._crops, hop) as batch:
+        with (
+            self._local.augmented(rows, self._crops, hop) as batch,
+            self._peers.training_mode(holder, hop),
+        ):
             self._local.adam_step_(self._adam_slots, batch, rate=rate, weight=weight)
 
     @cached_property
@@ -177,12 +180,13 @@ class Token:
 
     @property
     def has_plain_steps(self) -> bool:
-        """Whether every hop, also at the requester, descends on ``holder_gradient``."""
-        return self._only_descends and bool(self.route.acts.all())
+        """Whether every hop descends on ``holder_gradient``, which draws no masks."""
+        descends = self._only_descends and bool(self.route.acts.all())
+        return descends and not self._peers.has_random_steps
 
     @property
     def _only_descends(self) -> bool:
-        """Whether that holds for every hop that does not just relay the token."""
+        """Whether every hop that does not just relay the token descends on it."""
         protocol, route = self.protocol, self.route
         return (
             protocol.alignment == "exact"
@@ -283,7 +287,8 @@ class Token:
         retained = forgotten = zero
         if protocol.alignment == "lightweight":
             if self._visit_reads_forget_set(hop):
-                forgotten = self._mean_clipped_forget_gradient(theta)
+                with self._peers.training_mode(source, hop):
+                    forgotten = self._mean_clipped_forget_gradient(theta)
         else:
             retained = self._retain_gradient(theta, source, hop)
         direction = -requester_visit_direction(
@@ -331,7 +336,8 @@ class Token:
             return torch.zeros_like(theta)
         with self._local.augmented(rows, self._crops, hop) as batch:
             if not self._run.model.coupling:
-                return self._local.mean(theta, batch)
+                with self._peers.training_mode(peer, hop):
+                    return self._local.mean(theta, batch)
             name = self._request.request_id
             masks = self._rng.torch("dropout", who=peer, request=name, round=hop)
             return self._local.training_mean_(theta, batch, masks)

@@ -58,7 +58,9 @@ def train_by_summed_steps(
             if model.coupling:
                 gradient = _sum_of_local_batches_(peers, local, params, shares, step)
             else:
-                gradient = mean(params, batch)
+                # Samples get independent masks, so one stream serves all peers.
+                with peers.training_mode(root, step):
+                    gradient = mean(params, batch)
         gradient.add_(params, alpha=model.l2)
         gradient[model.num_parameters :] = 0
         _check_finite(gradient, step)
