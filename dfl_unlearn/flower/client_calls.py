@@ -1,14 +1,12 @@
 """A single call of a ClientApp: context, seeding, reply and error handling."""
 
 import copy
-import random
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
@@ -16,6 +14,7 @@ from flwr.clientapp import ClientApp
 from dfl_unlearn._core.validate import safe_repr, strip_control_chars
 from dfl_unlearn.errors import AppError, InvalidArgumentError
 from dfl_unlearn.flower import _compat
+from dfl_unlearn.models.modules.initialization import seeded_python_and_numpy
 from dfl_unlearn.rng import RngTree
 
 STATE = "dfl-unlearn"  # the record of ``context.state`` that lists the forget samples
@@ -29,18 +28,14 @@ def seeded_global_rngs(
     rng: RngTree, kind: str, *, who: int | str, round: int
 ) -> Iterator[None]:
     """Seed the global CPU generators from a key, and restore them afterwards."""
-    python, of_torch = random.getstate(), torch.get_rng_state()
-    numpy = np.random.get_state()  # noqa: NPY002
+    of_torch = torch.get_rng_state()
     seed = rng.child(kind).key("method", who=who, round=round)
-    random.seed(seed)
-    np.random.seed(seed % 2**32)  # noqa: NPY002
     # ``torch.manual_seed`` formats a stack trace for every kind of device.
     torch.default_generator.manual_seed((seed >> 32) % 2**63)
     try:
-        yield
+        with seeded_python_and_numpy(seed):
+            yield
     finally:
-        random.setstate(python)
-        np.random.set_state(numpy)  # noqa: NPY002
         torch.set_rng_state(of_torch)
 
 

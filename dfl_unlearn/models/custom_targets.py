@@ -1,20 +1,27 @@
 """Models whose targets only their loss understands: masks, soft labels and the like.
 
 No prediction can be compared with such a target, so the score is the loss or the user's
-metric. Soft labels have an accuracy, that of their most probable class.
+metric. Soft labels have an accuracy, that of their most probable class. Class labels
+have none if the outputs are no class scores, as those of an autoencoder.
 """
 
 import copy
+import logging
+import warnings
+from typing import Literal
 
 import torch
 from torch import Tensor, nn
 
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.losses import CustomLoss, Loss, OwnScore
+from dfl_unlearn.models.losses import CustomLoss, OwnScore, seeded_draws
 from dfl_unlearn.models.modules.dry_run import check_shapes
+from dfl_unlearn.models.modules.loss_probe import reads_class_scores
 from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
+
+_log = logging.getLogger(__name__)
 
 SCORED_TOGETHER = 1024
 """Samples per call of a loss or metric in evaluation."""
@@ -34,7 +41,7 @@ def own_scores(
         labels.to(params.device).split(SCORED_TOGETHER),
     )
     scores = [
-        _batch_scores(score.metric, model, model.outputs(row, x), y)
+        _batch_scores(score, model, model.outputs(row, x), y)
         for row in params
         for x, y in zip(*batches, strict=True)
     ]
@@ -42,13 +49,14 @@ def own_scores(
 
 
 def _batch_scores(
-    metric: Loss | None, model: FlatModel, outputs: Tensor, labels: Tensor
+    score: OwnScore, model: FlatModel, outputs: Tensor, labels: Tensor
 ) -> Tensor:
-    if metric is not None:
+    if (metric := score.metric) is not None:
         column = "metric" in (model.column_targets or ())
-        values = metric(outputs, labels[:, None] if column else labels)
+        with seeded_draws(outputs.device):
+            values = metric(outputs, labels[:, None] if column else labels)
         values = torch.as_tensor(values, device=labels.device).squeeze(-1)
-    elif model._loss is not None and model._loss.reduction == "sum":
+    elif _is_scored_by_sample(model):
         values = -model.module_losses(outputs, labels)
     else:
         values = -model.module_batch_loss(outputs, labels)
@@ -61,6 +69,13 @@ def _batch_scores(
     return values.double().expand(len(labels))
 
 
+def _is_scored_by_sample(model: FlatModel) -> bool:
+    loss, own = model._loss, model.own_score
+    if loss is None or loss.needs_pairs:
+        return False
+    return loss.reduction == "sum" or (own is not None and own.of_classes)
+
+
 def with_own_score(
     model: FlatModel, inputs: Tensor, labels: Tensor, num_classes: int
 ) -> FlatModel | None:
@@ -68,9 +83,16 @@ def with_own_score(
 
     Raises:
         InvalidArgumentError: If the targets need a loss that the model lacks, or there
-            is a metric for classes.
+            is a metric for class scores.
     """
     metric = model.metric
+    if num_classes and not _gives_class_scores(model, inputs, labels, num_classes):
+        scored = copy.copy(model)
+        name: Literal["loss", "metric"] = "loss" if metric is None else "metric"
+        scored.own_score = OwnScore(name, metric, of_classes=True)
+        scored.check_data(inputs, num_classes, labels)
+        _log.info("model: is scored by its %s, since it gives no class scores", name)
+        return scored
     if num_classes or model.reads_texts:
         if metric is not None:
             raise InvalidArgumentError(
@@ -111,6 +133,27 @@ def with_own_score(
         return None
     scored.check_data(inputs, 0, labels)
     return scored
+
+
+def _gives_class_scores(
+    model: FlatModel, inputs: Tensor, labels: Tensor, num_classes: int
+) -> bool:
+    """Return whether a classification accuracy applies to the model's outputs."""
+    loss = model._loss
+    is_custom = type(model) is FlatModel and labels.ndim == 1 and num_classes > 1
+    if not is_custom or loss is None or loss.of_classes or loss.of_numbers:
+        return True
+    check_shapes(model, inputs, num_classes)
+    with warnings.catch_warnings(), torch.no_grad():
+        warnings.simplefilter("ignore")  # training will emit them again
+        outputs = model.outputs(model.init(RngTree(0)).float(), inputs[:2])
+        found = reads_class_scores(loss, outputs, num_classes)
+    if model.always_classifies and not found:
+        _log.warning(
+            "model: gives no class scores, so the accuracies of this run of version "
+            "0.6.0 or earlier mean nothing; only a new run is scored by its loss"
+        )
+    return found or model.always_classifies
 
 
 def reject_custom_targets(labels: Tensor, num_classes: int, built_in: str) -> None:

@@ -196,9 +196,11 @@ class FlatModel:
     rows_at_a_time = 1024
     statistics = RunningStatistics()
     least_batch = 1
+    draws_beyond_torch = False  # from Python's or NumPy's global generator, in training
     column_targets: tuple[str, ...] | None = None  # see ``models.column_targets``
     metric: Loss | None = None
     own_score: OwnScore | None = None
+    always_classifies = False  # whether any outputs count as class scores, as in 0.6.0
     label_columns = 0
     _ignored_label = -100  # of a torch loss that has a name here; only masks have it
     _linear = False  # one linear layer with ``label_loss``
@@ -303,6 +305,7 @@ class FlatModel:
                 shape ``(B,)``, which are averaged. ``nn.CrossEntropyLoss()`` and
                 ``nn.BCEWithLogitsLoss()`` are mapped to the named losses. Over several
                 labels per sample, a named loss is summed, and any other is averaged.
+                Its random numbers follow the run's seed, and are fixed in evaluation.
             l2: lambda >= 0.
             batch_norm: ``train`` gives each peer running statistics, which are averaged
                 like parameters unless they are among the run's ``local_layers``.
@@ -322,9 +325,9 @@ class FlatModel:
             logits: The index, key or attribute of the logits, if the module returns
                 several tensors and none of them is named ``logits``. None takes a
                 tuple's first element if it fits the labels, with a warning.
-            metric: The score on data without classes: a function of outputs and targets
-                that returns one value for a batch of up to 1,024 samples, or one per
-                sample. Higher is better.
+            metric: The score, unless the outputs are class scores: a function of
+                outputs and targets that returns one value for a batch of up to 1,024
+                samples, or one per sample. Higher is better.
 
         Returns:
             The model.
@@ -450,6 +453,16 @@ class FlatModel:
                 earlier.start[: self.num_parameters] = self.start[: self.num_parameters]
         return earlier
 
+    def with_accuracy_of_0_6(self) -> "FlatModel":
+        """Return the model of a run that scored any outputs by their accuracy."""
+        if type(self) is not FlatModel or self._loss is None or self.metric is not None:
+            return self
+        earlier = copy.copy(self)
+        earlier.always_classifies = True
+        if self.own_score is not None and self.own_score.of_classes:
+            earlier.own_score = None
+        return earlier
+
     def with_whole_batches(self) -> "FlatModel":
         """Return the model of a run that took each gradient in one pass."""
         if not self.accumulates:
@@ -460,7 +473,7 @@ class FlatModel:
         return earlier
 
     def notes_dropout(self) -> None:
-        """Record that the module's layers draw random numbers in training."""
+        """Record that the module or the loss draws random numbers in training."""
         self.drops = self.random = True
 
     def with_signed_labels(self) -> "FlatModel":
@@ -956,6 +969,7 @@ class FlatModel:
                 only_float32=self.only_float32,
                 random=self.uses_training_mode,
                 statistics=bool(self.statistics),
+                beyond_torch=self.draws_beyond_torch,
             )
         return module
 
@@ -1169,7 +1183,10 @@ class FlatModel:
         else:
             updates = bool(statistics) and updates_statistics()
             with training_mode_if_dropout(
-                self._module, features.device, statistics=updates
+                self._module,
+                features.device,
+                statistics=updates,
+                beyond_torch=self.draws_beyond_torch,
             ):
                 outputs = self._call_module(own, features)
             if updates:

@@ -7,6 +7,7 @@ constants such as class weights, and losses that need float labels.
 import copy
 import logging
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from inspect import signature
@@ -23,7 +24,13 @@ from dfl_unlearn.errors import (
     UnsupportedModelError,
 )
 from dfl_unlearn.models.captured_values import captured_arrays
+from dfl_unlearn.models.modules.explicit_generator_dropout import (
+    dropout_enabled,
+    dropout_generator,
+)
+from dfl_unlearn.models.modules.initialization import drawing_from
 from dfl_unlearn.models.sequential.layout_and_mlp_recognition import LossName
+from dfl_unlearn.rng import RngTree
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 KnownLoss = Literal["cross-entropy", "binary-logistic", "squared-error"]
@@ -94,10 +101,23 @@ class LossOverLabels:
 
 @dataclass(frozen=True)
 class OwnScore:
-    """How a model with custom targets is scored; ``metric`` is None for its loss."""
+    """How a model with custom targets is scored; ``metric`` is None for its loss.
+
+    With ``of_classes``, the labels are classes, and each sample has its own loss.
+    """
 
     name: Literal["accuracy", "loss", "metric"]
     metric: Loss | None = None
+    of_classes: bool = False
+
+
+def seeded_draws(device: torch.device) -> AbstractContextManager[None]:
+    """Seed a loss or metric: from the step in training, else always in the same way."""
+    return drawing_from(_generator_of_draws(), device, beyond_torch=True)
+
+
+def _generator_of_draws() -> torch.Generator:
+    return dropout_generator() or RngTree(0).torch("dropout")
 
 
 class CustomLoss:
@@ -113,6 +133,7 @@ class CustomLoss:
         one_at_a_time: Whether a sample's loss is that of a batch of this sample alone,
             since the loss has no unreduced form.
         needs_pairs: Whether it only compares samples, so that one alone has no loss.
+        random: Whether it draws from a global generator; see ``seeded_draws``.
     """
 
     signed = False
@@ -121,6 +142,7 @@ class CustomLoss:
     coupling = ""
     one_at_a_time = False
     needs_pairs = False
+    random = False
     _reduced: "CustomLoss | None" = None
 
     def __init__(self, loss: Loss, *, as_given: bool = False) -> None:
@@ -188,9 +210,10 @@ class CustomLoss:
         loss = self._reduced if reduce and self._reduced else self
         if self.column and labels.ndim == 1:
             labels = labels[:, None]
-        values = loss._call_with_dtype_fallbacks(
-            outputs, 2 * labels - 1 if self.signed else labels
-        )
+        with seeded_draws(outputs.device) if self.random else nullcontext():
+            values = loss._call_with_dtype_fallbacks(
+                outputs, 2 * labels - 1 if self.signed else labels
+            )
         if not isinstance(values, Tensor):
             raise InvalidArgumentError(
                 f"loss: must return a tensor, got {type(values).__name__}; return the "
@@ -242,6 +265,9 @@ class CustomLoss:
 
         if not len(labels):
             return outputs.new_zeros(0)
+        if self.random:  # one generator for the loop, so that samples draw differently
+            with dropout_enabled(_generator_of_draws()):
+                return torch.stack(list(map(alone, outputs, labels)))
         try:
             losses: Tensor = torch.func.vmap(alone)(outputs, labels)
         except (RuntimeError, TypeError, ValueError):  # the loop repeats a real error

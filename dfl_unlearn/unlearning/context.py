@@ -44,7 +44,7 @@ from dfl_unlearn.models.modules.explicit_generator_dropout import (
     dropout_enabled,
     per_peer_dropout,
 )
-from dfl_unlearn.models.modules.initialization import use_as_global_rng
+from dfl_unlearn.models.modules.initialization import drawing_from
 from dfl_unlearn.models.offloading import offloaded
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.batch_gradients import BatchGradients, Rows
@@ -222,9 +222,10 @@ class ProtocolContext:
         rng = self.rng.child(f"local:{self.request.request_id}:{self._visits}")
         params = offloaded(state.params[index])
         local = LocalPeer(self._run, self.request, index, params, rng, on_read)
+        masks, beyond_torch = rng.torch("dropout"), self._run.model.draws_beyond_torch
         self._is_local = True
         try:
-            with use_as_global_rng(rng.torch("dropout"), params.device):
+            with drawing_from(masks, params.device, beyond_torch=beyond_torch):
                 yield local
         finally:
             self._is_local = False

@@ -275,7 +275,7 @@ class RecoveryRecorder:
             self._latest = self._evaluated_rows(state)
         if self.first is None:
             self.first = self._latest.params
-        return run.data.num_classes > 0
+        return _classifies(run)
 
     def after_round(self, state: PeerState) -> None:
         """Count a round, and measure the state before it if that is due."""
@@ -288,7 +288,7 @@ class RecoveryRecorder:
     def curve(self, final: PeerState) -> RecoveryCurve | None:
         """Return the curve that ends in the outcome's models."""
         self.final = self._evaluated_rows(final).params
-        if not self._run.data.num_classes:
+        if not _classifies(self._run):
             return None
         last = self.probe.measure(self.final)
         led_there = self._latest is not None and self._latest.round == final.round
@@ -353,3 +353,7 @@ def evenly_spaced(index: Tensor, most: int) -> Tensor:
     return (
         index if len(index) <= most else index[torch.arange(most) * len(index) // most]
     )
+
+
+def _classifies(run: TrainedRun) -> bool:
+    return run.data.num_classes > 0 and run.score == "accuracy"

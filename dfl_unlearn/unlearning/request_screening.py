@@ -128,8 +128,9 @@ class Screening:
         )
         if not before - after > self.max_utility_drop:
             return outcome
+        score = "mean test accuracy" if run.score == "accuracy" else run.rising_score
         note = (
-            f"held for review: mean test accuracy fell from {before:.4f} to "
+            f"held for review: {score} fell from {before:.4f} to "
             f"{after:.4f}, by more than max_utility_drop {self.max_utility_drop:g}; "
             "its privacy budget is already spent"
         )

@@ -62,8 +62,13 @@ KEYED = {"numpy.random.Generator", "numpy.random.Philox"}
 
 # What one file alone may do, and why nobody else.
 ALLOWED = {
-    # The keyed generator is torch's own while a module draws its first parameters.
+    # The keyed generator is torch's own while a user's module or loss draws, and seeds
+    # those of Python and NumPy. All are put back.
     "dfl_unlearn/models/modules/initialization.py": {
+        "random",
+        "numpy.random.get_state",
+        "numpy.random.seed",
+        "numpy.random.set_state",
         "torch.random.fork_rng",
         "torch.set_rng_state",
     },
@@ -73,10 +78,6 @@ ALLOWED = {
     "dfl_unlearn/data/extractors/pretrained.py": {"torch.random.fork_rng"},
     # Flower apps draw from the global generators: keyed for a call, then put back.
     "dfl_unlearn/flower/client_calls.py": {
-        "random",
-        "numpy.random.get_state",
-        "numpy.random.seed",
-        "numpy.random.set_state",
         "torch.default_generator.manual_seed",
         "torch.set_rng_state",
     },

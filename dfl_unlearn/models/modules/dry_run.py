@@ -24,6 +24,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.modules.embeddings import rejecting_non_integer_tokens
 from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
+from dfl_unlearn.models.modules.initialization import global_generators_used
 from dfl_unlearn.models.modules.jacobian_products import without_fused_attention
 from dfl_unlearn.models.modules.loss_probe import probe_loss
 from dfl_unlearn.models.modules.output_to_logits import Meaning, SingleOutput
@@ -111,6 +112,8 @@ class ModelDryRun:
             self._try_training_mode(params)
         if self.model.uses_training_mode:  # otherwise training mode is never used
             _note_updated_buffers(self.model, updated)
+        if loss is not None and loss.random:
+            self.model.notes_dropout()
         for name, before in updated.items():  # the trial must leave no trace
             self.model._buffers[name].copy_(before)
 
@@ -194,6 +197,7 @@ class ModelDryRun:
         def outputs(inputs: Tensor, *, training: bool) -> Tensor:
             mode = dropout_enabled(generator) if training else nullcontext()
             known, model.random = model.random, True
+            model.draws_beyond_torch = False  # seeding would hide these draws
             try:
                 with (
                     mode,
@@ -205,8 +209,11 @@ class ModelDryRun:
             finally:
                 model.random = known
 
+        trained: list[Tensor] = []
         try:
-            trained = outputs(inputs, training=True)
+            others = global_generators_used(
+                lambda: trained.append(outputs(inputs, training=True))
+            )
         except (DflUnlearnError, RuntimeError, ValueError, TypeError) as error:
             if earlier:
                 return
@@ -218,9 +225,10 @@ class ModelDryRun:
             )
             return
         differs = not (earlier or model.statistics) and not _are_alike(
-            trained, outputs(inputs, training=False)
+            trained[0], outputs(inputs, training=False)
         )
-        if differs or not torch.equal(before, generator.get_state()):
+        model.draws_beyond_torch = bool(others)
+        if differs or others or not torch.equal(before, generator.get_state()):
             model.notes_dropout()
         if model.statistics:
             try:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.models.modules.initialization import use_as_global_rng
+from dfl_unlearn.models.modules.initialization import drawing_from
 
 _GENERATOR: ContextVar[torch.Generator | None] = ContextVar("dropout", default=None)
 _UPDATES_STATISTICS: ContextVar[bool] = ContextVar("statistics", default=True)
@@ -85,13 +85,14 @@ def training_mode_if_dropout(
     *,
     own: bool = False,
     statistics: bool = False,
+    beyond_torch: bool = False,
 ) -> Iterator[None]:
     """Put a module in training mode if a dropout generator is set.
 
     Batch normalization stays frozen unless it has running ``statistics`` to train. The
     module returns to evaluation mode afterwards. With ``own``, it is used only through
     this context, so it keeps its mode until a call needs the other one: switching takes
-    a tenth of a small model's step.
+    a tenth of a small model's step. For ``beyond_torch``, see ``drawing_from``.
     """
     generator = _GENERATOR.get()
     if generator is None:
@@ -105,10 +106,8 @@ def training_mode_if_dropout(
             if isinstance(part, _BatchNorm) and not statistics:
                 part.eval()
     try:
-        with use_as_global_rng(generator, device):
+        with drawing_from(generator, device, beyond_torch=beyond_torch):
             yield
-            # Advance the generator past these draws.
-            generator.set_state(torch.get_rng_state())
     finally:
         if not own:
             module.eval()

@@ -28,6 +28,7 @@ class DtypeAdapter(nn.Module):
         only_float32: Whether it has to compute in float32.
         random: Whether it runs in training mode inside ``dropout_enabled``.
         statistics: Whether that includes its batch normalization.
+        beyond_torch: Whether it then draws from Python's or NumPy's global generator.
     """
 
     def __init__(
@@ -37,6 +38,7 @@ class DtypeAdapter(nn.Module):
         only_float32: bool,
         random: bool,
         statistics: bool = False,
+        beyond_torch: bool = False,
     ) -> None:
         """Store the module."""
         super().__init__()
@@ -44,13 +46,18 @@ class DtypeAdapter(nn.Module):
         self.only_float32 = only_float32
         self.random = random
         self.statistics = statistics
+        self.beyond_torch = beyond_torch
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return the outputs in the dtype of the inputs."""
         if not self.random:
             return self._call_module(inputs)
         with training_mode_if_dropout(
-            self.module, inputs.device, own=True, statistics=self.statistics
+            self.module,
+            inputs.device,
+            own=True,
+            statistics=self.statistics,
+            beyond_torch=self.beyond_torch,
         ):
             return self._call_module(inputs)
 

@@ -4,10 +4,12 @@ Fresh parameters are drawn by the layers' initializers from a given generator.
 """
 
 import copy
-from collections.abc import Iterator, Mapping
+import random
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from typing import Literal
+from typing import Any, Literal
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -76,6 +78,54 @@ def use_as_global_rng(
         with getattr(backend, "device", nullcontext)(device):
             backend.manual_seed(seed)
         yield
+
+
+@contextmanager
+def seeded_python_and_numpy(seed: int) -> Iterator[None]:
+    """Seed the global generators of Python and NumPy, and restore them afterwards."""
+    python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002
+    random.seed(seed)
+    np.random.seed(seed % 2**32)  # noqa: NPY002
+    try:
+        yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)  # noqa: NPY002
+
+
+@contextmanager
+def drawing_from(
+    generator: torch.Generator, device: torch.device, *, beyond_torch: bool
+) -> Iterator[None]:
+    """Apply ``use_as_global_rng``, and advance the generator past the block's draws.
+
+    With ``beyond_torch``, the generator also seeds those of Python and NumPy.
+    """
+    seed = int(torch.randint(2**62, (), generator=generator)) if beyond_torch else None
+    others = nullcontext() if seed is None else seeded_python_and_numpy(seed)
+    with others, use_as_global_rng(generator, device):
+        yield
+        generator.set_state(torch.get_rng_state())
+
+
+def global_generators_used(call: Callable[[], object]) -> set[str]:
+    """Return which of ``torch``, ``python`` and ``numpy`` a call draws from.
+
+    The call gets fixed seeds, and the generators are restored afterwards.
+    """
+
+    def states() -> dict[str, object]:
+        numpy: Any = np.random.get_state()  # noqa: NPY002
+        return {
+            "torch": torch.get_rng_state().numpy().tobytes(),
+            "python": random.getstate(),
+            "numpy": (numpy[1].tobytes(), *numpy[2:]),
+        }
+
+    with seeded_python_and_numpy(0), use_as_global_rng(torch.Generator()):
+        before = states()
+        call()
+        return {name for name, state in states().items() if state != before[name]}
 
 
 def frozen_params_to_buffers(module: nn.Module) -> nn.Module:

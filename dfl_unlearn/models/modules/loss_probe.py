@@ -5,6 +5,8 @@ a mean, which class weights, ``reduction="sum"`` and losses over pairs of sample
 not. The probe batches are synthetic, so the result depends on no peer's samples.
 """
 
+import copy
+import logging
 import math
 from collections.abc import Iterator
 from itertools import product
@@ -14,11 +16,15 @@ from torch import Tensor
 
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.losses import CustomLoss, Loss
+from dfl_unlearn.models.modules.initialization import global_generators_used
 from dfl_unlearn.rng import RngTree
+
+_log = logging.getLogger(__name__)
 
 _ROWS = 7  # besides one sample of each class
 _MOST_NUMBERS = 2**22  # of a probe's outputs
 _ROUNDING = 1e-4  # relative
+_SAME_SUM = 1e-6  # relative difference of the same terms in another order
 
 
 def probe_loss(
@@ -32,6 +38,13 @@ def probe_loss(
     """
     probes = list(probe_batches(outputs, labels, num_classes))
     loss.coupling, loss.one_at_a_time, loss.needs_pairs = "", False, False
+    loss.random = _draws_random_numbers(loss, probes)
+    if _agree_on(loss.of_batch, loss.of_batch, *probes[0]) is False:
+        _log.warning(
+            "loss: gives different values for the same arguments, so the seed does not "
+            "determine the run; draw from the global generator, as torch.randn_like "
+            "does, and keep no state"
+        )
 
     def agree(first: Loss, second: Loss) -> bool:
         results = [_agree_on(first, second, *probe) for probe in probes]
@@ -57,9 +70,11 @@ def probe_loss(
         return loss.of_batch(outputs, labels[:, None])
 
     scalar = loss.raw(outputs, labels).ndim == 0
-    coupled = False in [_agree_on(unreduced, unreduced_alone, *p) for p in probes]
+    # A random loss draws differently for a sample alone, so nothing can be compared.
+    compared = [] if loss.random else probes
+    coupled = False in [_agree_on(unreduced, unreduced_alone, *p) for p in compared]
     column = outputs.shape[1:] == (1,) and labels.ndim == 1
-    suspect = column and not agree(loss.of_batch, mean_alone)
+    suspect = column and not loss.random and not agree(loss.of_batch, mean_alone)
     if suspect and (agree(squeezed, mean_alone) or agree(with_column, mean_alone)):
         raise InvalidArgumentError(
             "loss: its values must be the same for a sample alone and in a batch, got "
@@ -70,9 +85,52 @@ def probe_loss(
     # No probe can show that a function always takes the mean, or know which values of
     # a mask are ignored. Calling the loss itself is right in any case.
     masks = not num_classes and not labels.is_floating_point()
-    if loss.one_at_a_time or masks or not agree(loss.of_batch, unreduced):
+    if loss.random:
+        loss.coupling = "a loss that draws random numbers"
+    elif loss.one_at_a_time or masks or not agree(loss.of_batch, unreduced):
         loss.coupling = "a loss with its own reduction"
     loss.needs_pairs = has_gradient(loss.of_batch) and not has_gradient(mean_alone)
+
+
+def _draws_random_numbers(
+    loss: CustomLoss, probes: list[tuple[Tensor, Tensor]]
+) -> bool:
+    """Return whether the loss uses a global generator, which ``random`` would hide."""
+    return loss.random or bool(
+        global_generators_used(
+            lambda: [_value_and_gradient(loss.of_batch, *probe) for probe in probes]
+        )
+    )
+
+
+def reads_class_scores(loss: CustomLoss, outputs: Tensor, num_classes: int) -> bool:
+    """Return whether a loss rewards the output that a label selects; True if in doubt.
+
+    Reconstructions and embeddings fail this test: their loss stays the same if the
+    classes are renamed. Only the shape of ``outputs`` matters.
+    """
+    probes = list(
+        probe_batches(outputs, torch.zeros(1, dtype=torch.int64), num_classes)
+    )
+    loss = copy.copy(loss)
+    loss.random = _draws_random_numbers(loss, probes)
+
+    def renamed(outputs: Tensor, labels: Tensor) -> Tensor:
+        return loss.of_batch(outputs, (labels + 1) % num_classes)
+
+    if outputs.ndim != 2 or outputs.shape[1] == 1:
+        results = [_agree_on(loss.of_batch, renamed, *probe) for probe in probes]
+        return False in results or True not in results
+    # Probabilities lie in the domain of every loss. Each row favours its label.
+    labels = torch.arange(2 * num_classes) % num_classes
+    scores = (3.0 * (labels[:, None] == torch.arange(outputs.shape[1]))).softmax(1)
+    right, wrong = (
+        _value_and_gradient(function, scores, labels)
+        for function in (loss.of_batch, renamed)
+    )
+    if right is None or wrong is None:
+        return True
+    return bool(wrong[0] - right[0] > _SAME_SUM * right[0].abs())
 
 
 def probe_batches(

@@ -117,11 +117,12 @@ class MaintainVariant(RequesterVariant):
             )
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Also reject regression, which has no accuracy."""
+        """Also reject a model that has no accuracy."""
         super().check_model(model, num_classes)
-        if not num_classes:
+        if not num_classes or model.own_score is not None:
+            kind = "outputs that are no class scores" if num_classes else "a regression"
             raise UnsupportedRequestError(
-                "reentry: must not be 'maintain' for a regression, got 'maintain', "
+                f"reentry: must not be 'maintain' for {kind}, got 'maintain', "
                 "which measures accuracy; use 'requester'"
             )
 
