@@ -88,6 +88,8 @@ def build_parts(
         given = held_object("model", experiment.model)
         if uses_algorithms_of_0_3():  # a case of a sweep that passed flat targets
             given = with_rules_of_0_3(with_column_targets(given, ()), data)
+        if active_release() <= VERSION_0_6 and isinstance(given, FlatModel):
+            given = given.with_accuracy_of_0_6()
         if active_release() <= VERSION_0_5 and isinstance(given, FlatModel):
             given = given.with_inputs_of_0_5()
         elif active_release() <= VERSION_0_6 and isinstance(given, FlatModel):

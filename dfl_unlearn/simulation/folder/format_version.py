@@ -1,6 +1,6 @@
 """Format version of a manifest: the lowest that no released version can misread.
 
-Readers ignore unknown entries. Formats 2 to 8 signal that some entries must not be
+Readers ignore unknown entries. Formats from 2 on signal that some entries must not be
 ignored; without them an entry keeps its older meaning. See ``contributing/formats.md``.
 """
 
@@ -38,6 +38,8 @@ LAYERS = "corrected_layers"
 """Key of a run whose adapters or instance normalization 0.3.0 would treat otherwise."""
 INPUTS_CORRECTED = "corrected_inputs"
 """Key of a language run to which 0.6.0 would give other prompts or weights."""
+NO_CLASS_SCORES = "no_class_scores"
+"""Marks a run on class labels whose history holds the model's loss or metric."""
 GRAPH = "graph"
 """Key of what was removed from a GNN's graph, and of the remaining graph's hash."""
 CONTENTS = "contents"
@@ -60,7 +62,8 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
         coming = _with_format_version(manifest[NEXT])
         return {**manifest, NEXT: coming, "format": coming["format"]}
     requests = manifest.get("carried_out", ())
-    if INPUTS_CORRECTED in manifest or any("lasting" in past for past in requests):
+    is_corrected = INPUTS_CORRECTED in manifest or NO_CLASS_SCORES in manifest
+    if is_corrected or any("lasting" in past for past in requests):
         return {**manifest, "format": 8}
     if PROMPT in manifest or any("departed" in past for past in requests):
         return {**manifest, "format": 7}

@@ -53,6 +53,7 @@ from dfl_unlearn.simulation.folder.format_version import (
     GRAPH,
     INPUTS_CORRECTED,
     LAYERS,
+    NO_CLASS_SCORES,
     PROMPT,
     RULES,
 )
@@ -108,7 +109,9 @@ def module_rules_entry(model: FlatModel) -> dict[str, Any]:
     )
     column = {COLUMN: list(model.column_targets)} if model.column_targets else {}
     corrected = follows_present_rules(module) and _has_corrected_layers(module)
-    return {RULES: bool(differs), **column, **({LAYERS: True} if corrected else {})}
+    unscored = model.own_score is not None and model.own_score.of_classes
+    marks = {LAYERS: corrected, NO_CLASS_SCORES: unscored}
+    return {RULES: bool(differs), **column, **{k: True for k in marks if marks[k]}}
 
 
 def with_rules_of_0_3(model: Any, data: PeerData) -> Any:
@@ -167,6 +170,8 @@ def read_model(
         model = with_rules_of_0_3(model, data)
     if isinstance(model, FlatModel):
         model = _with_stored_prompt(model, manifest)
+    if isinstance(model, FlatModel) and NO_CLASS_SCORES not in manifest:
+        model = model.with_accuracy_of_0_6()
     model = with_column_targets(model, manifest.get(COLUMN, ()))
     if recipe is not None and recipe["use"] == NAME:
         found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
