@@ -38,7 +38,9 @@ def peer_data(task, peers, seed):
     """Split each class, or each fifth of a regression's targets, by Dirichlet(0.5)."""
     inputs, labels = task.samples()
     x, y = inputs[: -task.test], labels[: -task.test]
-    groups = 5 * y.argsort().argsort() // len(y) if y.is_floating_point() else y
+    groups = y
+    if y.is_floating_point():
+        groups = 5 * y.view(len(y), -1).mean(1).argsort().argsort() // len(y)
     draws, owners = np.random.default_rng(seed), np.empty(len(y), int)
     for group in groups.unique():
         rows = np.flatnonzero(groups == group)

@@ -138,12 +138,12 @@ def resnet():
 
 
 class Transformer(nn.Module):
-    def __init__(self):
+    def __init__(self, dropout=0.0):
         super().__init__()
         self.patches, self.head = nn.Conv2d(1, 32, 5, stride=5), nn.Linear(32, 10)
         self.positions = nn.Parameter(0.02 * nn.init.normal_(torch.empty(9, 32)))
         layers = (
-            nn.TransformerEncoderLayer(32, 2, 64, 0.0, batch_first=True)
+            nn.TransformerEncoderLayer(32, 2, 64, dropout, batch_first=True)
             for _ in range(2)
         )
         self.encoder = nn.Sequential(*layers)
