@@ -29,7 +29,7 @@ from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 Objective = Literal["forget", "retain"]
 
 # Random streams of dropout; see LocalWork.generator.
-_MASKS, _OTHER_MASKS = 2**16, 2**16 + 1
+_MASKS, _MASKS_OF_PARTS, _OTHER_MASKS = 2**16, 2**16 + 1, 2**16 + 2
 
 
 class LocalWork:
@@ -94,18 +94,19 @@ class LocalWork:
                 self._statistics.copy_(params)
             self._restore_frozen_params()
 
-    def training_mode(self, stream: str = "") -> AbstractContextManager[None]:
+    def training_mode(self, part: str = "") -> AbstractContextManager[None]:
         """Return a context in which the model has fresh dropout and noise.
 
-        The k-th use of every ``stream`` draws the same numbers, so a batch's ``logits``
-        and ``features`` belong to one pass. Running statistics are only read, since a
-        forget batch must not enter them.
+        The k-th use of every named ``part`` draws the same numbers, so that a batch's
+        ``logits`` and ``features`` belong to one pass. Running statistics are only
+        read, since a forget batch must not enter them.
         """
         trains = torch.is_grad_enabled() and not self.task.evaluation_mode
         if not (trains and self.model.drops):
             return nullcontext()
-        self._passes[stream] += 1
-        masks = self.generator(round=self._passes[stream], draw=_OTHER_MASKS)
+        self._passes[part] += 1
+        draw = _MASKS_OF_PARTS if part else _OTHER_MASKS
+        masks = self.generator(round=self._passes[part], draw=draw)
         return dropout_enabled(masks, statistics=False)
 
     def logits(self, inputs: Tensor) -> Tensor:
@@ -115,7 +116,7 @@ class LocalWork:
 
     def losses(self, batch: TensorBatch) -> Tensor:
         """Return the data term of every sample, with its graph: ``(B,)``."""
-        with self.training_mode("losses"):
+        with self.training_mode():
             return self.model.named_sample_losses(self.leaves, batch)
 
     def features(self, inputs: Tensor) -> Tensor:
@@ -149,7 +150,7 @@ class LocalWork:
                     else model.named_sample_losses(self.leaves, batch).mean()
                 )
         else:
-            with self.training_mode("objective"):  # the loss may draw, too
+            with self.training_mode():  # the loss may draw, too
                 mean = model.losses_of(logits, batch.labels).mean()
         return mean + self.decay() if self.model.l2 else mean
 

@@ -66,6 +66,11 @@ def diagnostics(
             "On a neural network, newton-fisher is heuristic; "
             f"{'retrain' if slow or run.topology.n < 2 else 'fast-retrain'} is exact."
         )
+    if run.model.random:
+        info["note_evaluation_mode"] = (
+            "A Newton step needs a deterministic objective, so it ignores the dropout "
+            "or noise of training; for a model that depends on them, use retrain."
+        )
     trace = {
         "gradient_norm": np.array(correction.residuals),
         "solver_residual": np.array(correction.solver_residuals),
