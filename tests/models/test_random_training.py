@@ -1,4 +1,4 @@
-"""Modules and losses that draw random numbers train as in PyTorch, by the run's seed."""
+"""Random modules and losses train as in PyTorch, with the run's seed."""
 
 import copy
 import random

@@ -4,7 +4,7 @@ A model stays a deterministic function of its parameters: outside ``dropout_enab
 that is, everywhere but in training steps, dropout is disabled. Layers of torch and
 other libraries draw from torch's global generator in training mode; inside
 ``dropout_enabled`` the module is put in that mode and its draws come from the given
-generator.
+generator, as do those of a random loss.
 """
 
 from collections.abc import Iterator, Sequence
