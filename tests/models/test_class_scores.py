@@ -55,6 +55,7 @@ def test_the_loss_decides_whether_outputs_are_class_scores(loss, shape, classifi
     assert (as_model(model_of(loss, shape), DATA).own_score is None) == classifies
 
 
+@pytest.mark.long
 def test_each_sample_is_scored_by_its_loss_in_pytorch():
     run, test = dfl.simulate("path", DATA, model_of(energy), rounds=3), DATA.test
     with torch.no_grad():

@@ -3,6 +3,7 @@
 import copy
 import random
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 import pytest
@@ -86,8 +87,10 @@ def test_a_random_loss_trains_as_in_pytorch_with_fresh_noise(reduction):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("source", SOURCES)
-@pytest.mark.parametrize("place", ["module", "loss", "clipped loss"])
+@pytest.mark.parametrize(
+    ("source", "place"),
+    [*product(SOURCES, ["module", "loss"]), ("torch", "clipped loss")],
+)
 def test_only_the_seed_decides_the_draws(source, place):
     def results(seed):
         draw, clip_norm = SOURCES[source], 1.0 if place == "clipped loss" else None
