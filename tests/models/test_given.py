@@ -274,7 +274,7 @@ class Centred(nn.Module):
         ),
         (Centred(), "two", r"module: its outputs must be the same for a sample alone"),
         (
-            FlatModel.from_module(dense(4, 1), lambda z, y: z[:, 0] ** 2),
+            FlatModel.from_module(dense(4, 1), lambda z, y: (z[:, 0] - y) ** 2),
             "three",
             r"must give one output per class",
         ),

@@ -83,6 +83,7 @@ def test_dot_products_give_the_projection_of_fed_osd():
     run, protocol = trained(), FedOsd(rounds=2, recovery_rounds=3)
     with algorithms_of(VERSION_0_4):
         expected = unlearn(run, PEER, protocol).state.params
+    protocol = FedOsd(rounds=2, recovery_rounds=3, earlier_steps=("evaluation_mode",))
     torch.testing.assert_close(unlearn(run, PEER, protocol).state.params, expected)
 
 
