@@ -65,7 +65,7 @@ def chosen_earlier_steps(
         if name == AGAINST_ARCS:
             applies = applies and run.topology.directed and run.config.faults.unreliable
         if name == EVALUATION_MODE:
-            applies = applies and run.model.drops
+            applies = applies and run.model.random
         if applies:
             steps.add(name)
     return {"earlier_steps": tuple(sorted(steps))} if steps else {}

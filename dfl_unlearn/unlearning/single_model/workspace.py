@@ -99,10 +99,11 @@ class LocalWork:
 
         The k-th use of every named ``part`` draws the same numbers, so that a batch's
         ``logits`` and ``features`` belong to one pass. Running statistics are only
-        read, since a forget batch must not enter them.
+        read, since a forget batch must not enter them. The package's GNNs have their
+        dropout only in ``objective``.
         """
         trains = torch.is_grad_enabled() and not self.task.evaluation_mode
-        if not (trains and self.model.drops):
+        if not (trains and self.model.random):
             return nullcontext()
         self._passes[part] += 1
         draw = _MASKS_OF_PARTS if part else _OTHER_MASKS
