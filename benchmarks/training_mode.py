@@ -5,7 +5,7 @@ prints the accuracy in percent or the mean squared error of ``retrain``, of
 ``fast-retrain``, and of ``fast-retrain`` in evaluation mode. The second world has other
 samples at the forgotten peer, and must give the same bits. Needs ``DFL_UNLEARN_DATA``.
 
-    python benchmarks/training_mode.py                # all tasks, a quarter of an hour
+    python benchmarks/training_mode.py                # all tasks, half an hour
     python benchmarks/training_mode.py "small denoiser"
 """
 
@@ -32,7 +32,7 @@ class Denoiser(nn.Module):
         self.layers = mlp(196, 256, 256, 196)
 
     def forward(self, x):
-        return self.layers(torch.normal(x, NOISE) if self.training else x)
+        return self.layers(x + NOISE * torch.randn_like(x) if self.training else x)
 
 
 def pictures(count):

@@ -83,8 +83,6 @@ ALLOWED = {
     },
     # Their states are only read, to notice a module that draws from them.
     "dfl_unlearn/models/layer_tracer.py": {"random", "numpy.random.get_state"},
-    # A module as users write it, whose noise the package seeds.
-    "benchmarks/training_mode.py": {"torch.normal without a generator"},
     # A sweep sends a user's objects to the workers that it started; none is stored.
     "dfl_unlearn/experiment/sweeps/case_serialization.py": {"cloudpickle"},
     # Sockets are checked there after every start of Ray.
