@@ -3,9 +3,15 @@
 from dataclasses import dataclass
 
 import torch
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, mse_loss
 
 from dfl_unlearn import ProtocolContext, protocols
+
+
+def loss_of(outputs, labels):
+    if labels.is_floating_point():
+        return mse_loss(outputs, labels.reshape(outputs.shape))
+    return cross_entropy(outputs, labels)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +38,7 @@ class AscendAndGossip:
                     optimizer = torch.optim.SGD(local.module.parameters(), lr=self.rate)
                     for x, y in local.batches("forget"):
                         optimizer.zero_grad()
-                        (-cross_entropy(local.module(x), y)).backward()
+                        (-loss_of(local.module(x), y)).backward()
                         optimizer.step()
             peers.train(self.rounds)
         return peers.outcome()
