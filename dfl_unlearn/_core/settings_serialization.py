@@ -42,6 +42,7 @@ CHANGED_DEFAULTS: Mapping[int, Mapping[str, Mapping[str, Any]]] = {
         "FineTune": {"learning_rate": "last"},
     },
     3: {"datasets table": {"legacy_cells": True}, "partitions lists": {"legacy": True}},
+    7: {f"datasets {x}": {"header": "widest"} for x in ("table", "builtin-table")},
 }
 """The settings that restore earlier behaviour, under the last release that had it."""
 PRESENT_DEFAULTS = max(CHANGED_DEFAULTS) + 1

@@ -24,7 +24,14 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.backdoor_trigger import Backdoor
 from dfl_unlearn.data.batch import TensorBatch, check_values
-from dfl_unlearn.data.datasets import Dataset, datasets, recipe_options, with_split_seed
+from dfl_unlearn.data.datasets import (
+    Dataset,
+    datasets,
+    is_table,
+    recipe_options,
+    with_needed_header,
+    with_split_seed,
+)
 from dfl_unlearn.data.fitted_transform import FittedTransform
 from dfl_unlearn.data.formats.document_bytes_and_dates import earliest_date
 from dfl_unlearn.data.formats.tensor_conversion import Rows
@@ -261,6 +268,8 @@ class PeerData:
             dataset, peers, partition, seed, options
         )
         index = np.concatenate(parts)
+        if recipe is not None and is_table(recipe["dataset"]):
+            recipe = with_needed_header(recipe, dataset)
         return cls(
             store=dataset.train.take(index),
             offsets=_offsets_from_sizes([len(part) for part in parts]),

@@ -1,14 +1,18 @@
 """Headers, dates, codes and embedding indices of a table are read as what they are."""
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 import pytest
 from torch import nn
 
-from dfl_unlearn import FlatModel, PeerData, load_run, simulate
+from dfl_unlearn import FlatModel, PeerData, Sweep, load_run, run_sweep, simulate
+from dfl_unlearn.data.formats.csv_table import read_csv
 from dfl_unlearn.errors import DataError, InvalidArgumentError
+from dfl_unlearn.experiment import read_stored
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 RAW = {"peers": 2, "statistics": "none", "test_share": 0}
 
@@ -184,6 +188,30 @@ def test_other_embeddings_take_a_standardized_table(index):
     assert simulate("complete", purchases(), Items(index), rounds=1).state.round == 1
 
 
+def below(above, tmp_path):
+    path = tmp_path / "t.csv"
+    path.write_text(above + numbers().to_csv(header=False, index=False))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("above", "label", "warns"),
+    [
+        ("2024,,,\n", 3, True),
+        ("2020,2020,2021,2021\na,b,c,y\n", "y", True),
+        ("6.5,5,30.5,0.5\na,b,c,y\n", "y", True),  # the columns' means
+        ("6.5,5,30.5,\na,b,c,y\n", "y", True),
+        ("4.5,5,9,10\n", 10, True),  # numbers in order may be names
+        ("A title\n\na,b,c,y\n", "y", False),
+        ("Values,of,the,y\na,b,c,y,\n", "y", True),
+        ("0,1,2,3\n", 3, False),
+    ],
+)
+def test_a_doubtful_title_is_not_refused(above, label, warns, tmp_path, caplog):
+    assert len(PeerData.from_table(below(above, tmp_path), label, **RAW).store) == 60
+    assert ("line 1: left out" in caplog.text) == warns
+
+
 @pytest.mark.parametrize(
     ("above", "label", "line"),
     [
@@ -191,25 +219,101 @@ def test_other_embeddings_take_a_standardized_table(index):
         ("4.5,,,\n", 3, 1),
         ("4.5,oops,9,3\n", 3, 1),
         ("A title\n4.5,5,9,4\n", 4, 2),
-        ("A title\n\na,b,c,y\n", "y", None),
-        ("0,1,2,3\n", 3, None),
     ],
 )
-def test_data_above_the_rows_are_named(above, label, line, tmp_path, caplog):
-    path = tmp_path / "t.csv"
-    path.write_text(above + numbers().to_csv(header=False, index=False))
-    assert len(PeerData.from_table(path, label, **RAW).store) == 60
-    if line is None:
-        assert "looks like data" not in caplog.text
-    else:
-        assert f"line {line}: left out" in caplog.text
+def test_a_line_of_data_is_not_left_out(above, label, line, tmp_path, caplog):
+    path = below(above, tmp_path)
+    with pytest.raises(DataError, match=f"t.csv:{line}: .*header='widest'"):
+        PeerData.from_table(path, label, **RAW)
+    assert len(PeerData.from_table(path, label, header="widest", **RAW).store) == 60
+    assert f"line {line}: left out" in caplog.text
+    row = above.split("\n")[line - 1].replace("oops", "")
+    assert len(read_csv(below(f"a,b,c,y\n{row}\n", tmp_path), columns=["y"])) == 61
 
 
-def test_a_row_that_names_the_label_is_reported_with_a_working_remedy(tmp_path, caplog):
-    path = tmp_path / "t.csv"
-    rows = [f"{k / 8},{'ham' if k % 3 else 'spam'},\n" for k in range(12)]
-    path.write_text("size,spam\n" + "".join(rows))
-    PeerData.from_table(path, "spam", **RAW)
-    assert "t.csv: line 1" in caplog.text
-    table = pd.read_csv(path, index_col=False)
-    assert len(PeerData.from_table(table, "spam", **RAW).store) == 12
+SPAM = "size,spam\n" + "".join(
+    f"{k / 8},{'ham' if k % 3 else 'spam'},\n" for k in range(12)
+)
+
+
+@pytest.mark.parametrize("title", ["", "Mail of 2024\n"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        SPAM,
+        "size,spam\n0.5,ham,\n1.5,ham,\n2.5,spam,\n",
+        "text,spam\nhi,ham,\nbuy,spam,\nwin,spam,\n",
+        "text,spam\nhi,0\na;spam;b;c,1\nbye,0\n",
+        'text,spam\nhi,no\n"a\nb;spam;c\nd",yes\nbye,no\n',
+        "tags,spam\na;b;c,0\nd;spam;e,1\nf;g;h,0\n",
+    ],
+)
+def test_a_row_with_the_name_of_the_label_is_data(title, text, tmp_path):
+    (path := tmp_path / "t.csv").write_text(title + text)
+    expected = pd.read_csv(path, index_col=False, skiprows=title.count("\n"))
+    assert read_csv(path, columns=["spam"]).to_dict("list") == expected.to_dict("list")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Mail,spam\nsize,spam,\n0.5,ham,\n1.5,spam,\n",
+        "Mail, spam\nsize, kB;spam;n\n0,5;ham;1\n1,5;spam;2\n",
+        "Mail, spam\nsize;spam;n\n0,5;ham;1\n1,5;spam;2\n",
+    ],
+)
+def test_a_title_with_the_name_of_the_label_is_no_header(text, tmp_path):
+    (path := tmp_path / "t.csv").write_text(text)
+    assert read_csv(path, columns=["spam"]).iloc[:, 0].tolist() == [0.5, 1.5]
+
+
+@pytest.mark.parametrize(
+    ("text", "header", "rows", "stored"),
+    [
+        (SPAM, "checked", 12, {"header": "checked"}),
+        (SPAM, "widest", 11, {}),
+        (SPAM.replace(",\n", "\n"), "checked", 12, {}),
+        ("0.5,ham\n" + SPAM.replace(",\n", "\n"), "widest", 12, {}),
+    ],
+)
+def test_a_run_states_its_header_only_if_0_6_finds_another(
+    text, header, rows, stored, tmp_path
+):
+    (path := tmp_path / "t.csv").write_text(text)
+    data = PeerData.from_table(path, "spam", header=header, **RAW)
+    run = simulate("complete", data, "logistic", rounds=1, folder=tmp_path / "run")
+    manifest = json.loads((run.folder / "manifest.json").read_text())
+    options = {"file": str(path), "label": "spam", "statistics": "none"}
+    options |= {"test_share": 0, **stored}
+    assert manifest["data"]["recipe"]["dataset_options"] == options
+    assert manifest["format"] == (8 if stored else 4)
+    opened = load_run(run.folder).data
+    assert len(opened.store) == rows
+    assert opened.recipe["dataset_options"].get("header") == stored.get("header")
+
+
+def test_only_a_header_that_is_not_the_default_of_the_release_names_a_case():
+    def name(release, **options):
+        data = {"use": "table", "file": "t.csv", "label": "spam", **options}
+        sweep = Sweep(base={"data": data}, axes={"training.rounds": [1]})
+        return replace(sweep, release=release).cases()[0].name
+
+    assert name(7) == name(8) == "53b77d4b43b0"  # as version 0.6.0 names it
+    assert len({name(8), name(8, header="widest"), name(7, header="checked")}) == 3
+
+
+@pytest.mark.long
+def test_a_sweep_of_0_6_keeps_its_header(tmp_path):
+    (path := tmp_path / "t.csv").write_text(SPAM)
+    data = {"use": "table", "file": str(path), "label": "spam", "test_share": 0.0}
+    base = {"topology": {"use": "path", "n": 2}, "data": data}
+    sweep = Sweep(base=base, axes={"training.rounds": [1]})
+    with algorithms_of(VERSION_0_6):
+        run_sweep(replace(sweep, release=VERSION_0_6), place := tmp_path / "old")
+    for file in (place / "sweep.json", *place.glob("cases/*/config.json")):
+        stored = json.loads(file.read_text())
+        del stored.get("base", stored)["data"]["header"]
+        file.write_text(json.dumps(stored))
+    assert read_stored(stored).data.fields["header"] == "widest"
+    run_sweep(replace(sweep, axes={"training.rounds": [1, 2]}), place)
+    assert [len(load_run(x).data.store) for x in place.glob("cases/*")] == [11, 11]

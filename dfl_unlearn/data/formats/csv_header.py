@@ -1,7 +1,8 @@
 """Telling a header or a title from a row of data."""
 
 import logging
-from collections.abc import Collection, Sequence
+import re
+from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
 from typing import Literal
 
@@ -10,9 +11,13 @@ import pyarrow as pa
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.data.formats.csv_numbers import number_cells
+from dfl_unlearn.errors import DataError
 
 Record = tuple[list[str], int]
 """The cells of a row, and the number of its last line."""
+Header = tuple[str, list[str], int]
+"""A separator, the names that it separates, and the number of their last line."""
+_PLAIN_NUMBER = re.compile(r"[+-]?[0-9]+([.,][0-9]+)?([eE][+-]?[0-9]+)?")
 
 
 def first_row(records: Sequence[Record]) -> int:
@@ -46,12 +51,36 @@ def row_kind(
     return "data" if any(numeric) or recurs else "unclear"
 
 
-def warn_of_left_out_data(
-    records: Sequence[Record], last: int, names: list[str], numbered: bool, where: str
-) -> None:
-    """Name the lines up to ``last`` that look like the rows below them.
+def is_header_above(
+    upper: Header, lower: Header, records: Mapping[str, Sequence[Record]]
+) -> bool:
+    """Return whether ``lower`` is a row of the table that ``upper`` heads.
 
-    This is no refusal, since a stored run must read its file as it did in training.
+    ``records`` are the file's first ones, by separator.
+    """
+    below = [record for record in records[upper[0]] if record[1] > upper[2]]
+    row = next((record for record in below if record[1] >= lower[2]), None)
+    if upper[2] >= lower[2] or row is None or not _fits_rows(upper, records):
+        return False
+    kind = row_kind(row[0], [record for record in below if record is not row], ())
+    if kind == "unclear" and upper[0] != lower[0]:
+        return _has_width(row[0], upper[1]) and not _fits_rows(lower, records)
+    return kind == "data"
+
+
+def check_left_out_rows(
+    records: Sequence[Record],
+    last: int,
+    names: list[str],
+    where: str,
+    *,
+    numbered: bool,
+    refuse: bool,
+) -> None:
+    """Warn of the lines up to ``last`` that look like the rows below them.
+
+    Raises:
+        DataError: If ``refuse`` is set and one of them is clearly data.
     """
     below = [record for record in records if record[1] > last]
     columns, doubtful = _columns(below, len(names)), []
@@ -63,12 +92,25 @@ def warn_of_left_out_data(
             # If it is the header itself, then the row of ``names`` is data.
             is_header = len(cells) == len(names) and any(map(str.__eq__, row, names))
             may_be_data = any(recurring) or any(numbers) or is_header
+            # Above a header, a row with gaps may be a summary.
+            whole = len(cells) == len(names) > 1 and not _counts_columns(row)
+            headless = numbered and _counts_columns(names)
+            is_data = all(_fits_column(*cell) for cell in cells) and (
+                whole or (headless and _has_fraction(cells))
+            )
         elif _counts_columns(row):  # as pandas names columns
-            may_be_data = all(recurring)
-        elif numbered:
-            may_be_data = any(numbers)
+            may_be_data, is_data = all(recurring), False
         else:
-            may_be_data = any(recurring) and row_kind(row, below, ()) == "data"
+            is_data = _are_values(cells)
+            recurs = any(recurring) and row_kind(row, below, ()) == "data"
+            may_be_data = any(numbers) if numbered else recurs
+        if refuse and is_data and may_be_data:
+            raise DataError(
+                f"{where}:{line}: must be a title or the header, got "
+                f"{validate.safe_repr(row)}, which looks like the rows below it; begin "
+                "the file with a header that names every column, or give "
+                "header='widest' if this line is no data"
+            )
         if may_be_data:
             doubtful.append((line, row))
     if doubtful:
@@ -79,6 +121,43 @@ def warn_of_left_out_data(
             first_few([line for line, _ in doubtful]),
             validate.safe_repr(doubtful[-1][1]),
         )
+
+
+def _fits_rows(header: Header, records: Mapping[str, Sequence[Record]]) -> bool:
+    """Return whether most rows below a header have a cell for each of its names."""
+    mark, names, line = header
+    fit = [_has_width(x, names) for x, end in records[mark] if end > line and any(x)]
+    return 2 * sum(fit) > len(fit)
+
+
+def _has_width(row: list[str], names: list[str]) -> bool:
+    width = max((k + 1 for k, name in enumerate(names) if name), default=0)
+    return len(row) >= width > 1 and not any(row[width:])
+
+
+def _are_values(cells: list[tuple[str, list[str]]]) -> bool:
+    """Return whether a header's cells, each with its column, cannot be names."""
+    fitting = [cell for cell in cells if _fits_column(*cell)]
+    numbers = _numbers([x for x, _ in cells])
+    ordered = sorted(numbers) in (numbers, numbers[::-1])  # as wavelengths would be
+    return _has_fraction(fitting) and 2 * len(fitting) >= len(cells) and not ordered
+
+
+def _fits_column(cell: str, column: list[str]) -> bool:
+    """Return whether a cell recurs in a column, or is near its many numbers."""
+    own, numbers = _numbers([cell]), _numbers(column)
+    if not own or 2 * len(set(numbers)) <= len(column):
+        return cell in column
+    low, high = min(numbers), max(numbers)
+    return abs(own[0] - (low + high) / 2) <= high - low
+
+
+def _has_fraction(cells: list[tuple[str, list[str]]]) -> bool:
+    return any(number % 1 for number in _numbers([x for x, _ in cells]))
+
+
+def _numbers(cells: list[str]) -> list[float]:
+    return [float(x.replace(",", ".")) for x in cells if _PLAIN_NUMBER.fullmatch(x)]
 
 
 def _columns(records: Sequence[Record], width: int) -> list[list[str]]:

@@ -25,12 +25,18 @@ from pyarrow import csv as arrow_csv
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.run_size_limits import LOAD_BYTES
-from dfl_unlearn.data.formats.column_names_and_types import EMPTY_ROWS, folded
+from dfl_unlearn.data.formats.column_names_and_types import (
+    EMPTY_ROWS,
+    HEADER_CORRECTED,
+    folded,
+)
 from dfl_unlearn.data.formats.csv_header import (
+    Header,
     Record,
+    check_left_out_rows,
     first_row,
+    is_header_above,
     row_kind,
-    warn_of_left_out_data,
 )
 from dfl_unlearn.data.formats.csv_numbers import (
     are_hexadecimal_codes,
@@ -58,6 +64,7 @@ def read_csv(
     others: bool = True,
     legacy: bool = False,
     legacy_cells: bool = False,
+    header: str = "checked",
 ) -> Any:
     """Read a CSV file into a DataFrame indexed by line number; empty cells are NA.
 
@@ -66,7 +73,7 @@ def read_csv(
     are numbers, the file may have no header. ``decimal=None`` infers the decimal mark.
     The columns ``texts`` stay as written, and so do all but ``columns`` unless the
     ``others`` are used. The rest become numbers or booleans if they hold such.
-    ``legacy`` and ``legacy_cells`` are as in the dataset ``table``.
+    ``legacy``, ``legacy_cells`` and ``header`` are as in the dataset ``table``.
 
     Empty rows are left out. Like pandas, ``EMPTY_ROWS`` counts those with a separator.
     """
@@ -74,7 +81,10 @@ def read_csv(
     if decimal is not None:
         validate.one_of((".", ","), decimal=decimal)
     numbered = not legacy_cells and all(re.fullmatch("[0-9]{1,9}", x) for x in columns)
-    body, separator, names, above = _split_header(Path(path), columns, where, numbered)
+    checked = header == "checked" and not legacy_cells
+    body, (separator, names, above), corrected = _split_header(
+        Path(path), columns, where, numbered=numbered, checked=checked
+    )
     *cells, surplus = _read_cells(body, separator, len(names), where)
     lines = above + _line_numbers_of_records(body, separator, len(surplus))
     if (more := np.asarray(surplus.is_valid())).any():
@@ -120,6 +130,8 @@ def read_csv(
         texts = body.split("\n")
         counted[gaps] = [separator in texts[line - above - 1] for line in lines[gaps]]
         frame.attrs[EMPTY_ROWS] = tuple(np.flatnonzero(~filled[counted]).tolist())
+    if corrected:
+        frame.attrs[HEADER_CORRECTED] = True
     return frame
 
 
@@ -130,9 +142,9 @@ def _positions(wanted: Collection[str], names: list[str]) -> set[int]:
 
 
 def _split_header(
-    path: Path, columns: Sequence[str], where: str, numbered: bool
-) -> tuple[str, str, list[str], int]:
-    """Return the text below the header, the separator, the names and their line."""
+    path: Path, columns: Sequence[str], where: str, *, numbered: bool, checked: bool
+) -> tuple[str, Header, bool]:
+    """Return the text below the header, the header, and whether a check chose it."""
     data = read_utf8(
         path, where, max_bytes=LOAD_BYTES.most // 2, remedy="(save it as Parquet)"
     )
@@ -142,7 +154,7 @@ def _split_header(
     if stated := _SEP_LINE.match(text):
         marks, text = [stated[1]], "\n" + text[stated.end() :]  # keeps line numbers
     wanted = set(map(folded, columns))
-    found: list[tuple[str, list[str], int]] = []
+    found: list[Header] = []
     heads: dict[str, list[Record]] = {}
     for mark in marks:
         heads[mark] = []
@@ -178,12 +190,16 @@ def _split_header(
             "columns by number, or pass pandas.read_csv(file, header=None)"
         )
     # A title may contain the same names, so take the first of the widest rows.
-    mark, names, line = max(found, key=lambda entry: len(entry[1]))
+    usual = max(found, key=lambda entry: len(entry[1]))
+    better = [x for x in found if checked and is_header_above(x, usual, heads)]
+    mark, names, line = (better or [usual])[0]
     while len(names) > 1 and not names[-1]:
         names.pop()
     by_number = numbered and all(int(column) < len(names) for column in columns)
-    warn_of_left_out_data(heads[mark], line, names, by_number, where)
-    return "".join(text.split("\n", line)[line:]), mark, names, line
+    check_left_out_rows(
+        heads[mark], line, names, where, numbered=by_number, refuse=checked
+    )
+    return "".join(text.split("\n", line)[line:]), (mark, names, line), bool(better)
 
 
 def _read_cells(body: str, separator: str, width: int, where: str) -> list[Any]:

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.data.datasets import Dataset, datasets, with_split_seed
-from dfl_unlearn.data.formats.column_names_and_types import folded
+from dfl_unlearn.data.formats.column_names_and_types import HEADER_CORRECTED, folded
 from dfl_unlearn.data.formats.dataframes import (
     ColumnRoles,
     dataset_from_dataframes,
@@ -52,6 +52,7 @@ def table(
     categories: dict[str, tuple[str | int, ...]] | None = None,
     split: Literal["stratified", "by_id"] | None = None,
     split_seed: int | None = None,
+    header: Literal["checked", "widest"] = "checked",
 ) -> Dataset:
     """A custom CSV or Parquet table with a named label column.
 
@@ -100,6 +101,9 @@ def table(
             is no peer column. Deleting a row then moves no other record. None is
             ``stratified``, as ``test_share`` describes it.
         split_seed: That seed; None is the seed of the partition.
+        header: How a CSV file's header is found. ``widest`` takes the widest row with
+            the columns' names and leaves out all above it, as version 0.6.0 did.
+            ``checked`` passes over a row of data, and refuses to leave one out.
 
     Returns:
         The dataset; inputs ``(R, F)`` float32, or documents as bytes.
@@ -130,6 +134,7 @@ def table(
         categories=categories,
         split=split,
         split_seed=split_seed,
+        header=header,
         source=f"the file {validate.strip_control_chars(Path(file).name)}",
     )
 
@@ -186,13 +191,15 @@ def _build(
     *,
     decimal: str | None = None,
     categories: Any = None,
+    header: str = "checked",
     **options: Any,
 ) -> Dataset:
     """Read the tables that are paths, and convert both into a dataset."""
+    validate.one_of(("checked", "widest"), header=header)
     if categories is not None:
         columns = replace(columns, categories=validated_categories(categories))
     keys = "classes", "legacy", "legacy_cells"
-    how = {key: options[key] for key in keys if key in options}
+    how = {key: options[key] for key in keys if key in options} | {"header": header}
     train, test = (
         read_table(each, columns, decimal=decimal, test=k > 0, **how)
         if isinstance(each, str | Path)
@@ -205,6 +212,8 @@ def _build(
         problems = dict.fromkeys([str(error), *table_problems(train, columns, options)])
         error.args = (". Also: ".join(problems),)
         raise
+    if any(HEADER_CORRECTED in getattr(each, "attrs", ()) for each in (train, test)):
+        dataset = replace(dataset, header_corrected=True)
     return _noting_task_from_spelling(dataset, table)
 
 
@@ -236,6 +245,7 @@ def read_table(
     classes: Sequence[Any] | None = None,
     legacy: bool = False,
     legacy_cells: bool = False,
+    header: str = "checked",
 ) -> Any:
     """Read a CSV or Parquet table into a DataFrame indexed by line or row number."""
     validate.of_type((str, Path), file=path)
@@ -265,7 +275,7 @@ def read_table(
             )
         return read(legacy=True, legacy_cells=True)
     others = columns.features is None and columns.text is None
-    read = partial(read, others=others, legacy_cells=legacy_cells)
+    read = partial(read, others=others, legacy_cells=legacy_cells, header=header)
     if classes is not None and are_names(classes):
         frame = read(texts=[*texts, *coded, *columns.labels])
         label = [x for x in frame if folded(x) == folded(columns.labels[0])]

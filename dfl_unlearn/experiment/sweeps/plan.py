@@ -39,6 +39,7 @@ from dfl_unlearn.experiment.sweeps.objects_to_config import (
     register_entries,
 )
 from dfl_unlearn.reporting.results.sweep_view import shown
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6
 
 MAX_ERRORS = 20
 _NOT_HASHED = ("format", "name", "execution", "report")
@@ -262,7 +263,12 @@ def case_name_of_config(config: Mapping[str, Any], release: int = RELEASE) -> st
     """Return the name that a release's sweep gives a resolved configuration."""
 
     def named(kind: str, entry: Any, section: dict[str, Any]) -> dict[str, Any]:
-        return drop_options_at_legacy_value(kind, section, unstored=release == 1)
+        kept = drop_options_at_legacy_value(kind, section, unstored=release == 1)
+        if release > VERSION_0_6 and "header" in release_defaults(kind, VERSION_0_6):
+            # Each release omits its own default, so that names stay the same.
+            kept.pop("header", None)
+            kept |= {"header": "widest"} if section.get("header") == "widest" else {}
+        return kept
 
     hashed = {
         k: v for k, v in map_sections(config, named).items() if k not in _NOT_HASHED

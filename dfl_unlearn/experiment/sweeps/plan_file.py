@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -190,7 +191,8 @@ def check_folder_matches_plan(
     if "evaluation" in base and not base.get("forget"):
         alone = {"forget": [], "unlearning": [], "evaluation": base["evaluation"]}
         experiments = (case.experiment for case in cases if case.experiment.forget)
-        kept |= {case_name_of_config(to_config(one) | alone) for one in experiments}
+        name = partial(case_name_of_config, release=_release_of(root, old))
+        kept |= {name(to_config(one) | alone) for one in experiments}
     gone = [entry for entry in old["cases"] if entry["case"] not in kept]
     if not gone:
         return

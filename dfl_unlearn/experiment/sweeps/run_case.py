@@ -135,7 +135,7 @@ def check_case_folder(folder: Path) -> None:
             f"readable ({type(error).__name__}); move the folder away, and the case is "
             "run again"
         ) from error
-    if found != folder.name and case_name_of_config(config, 1) != folder.name:
+    if all(case_name_of_config(config, x) != folder.name for x in (RELEASE, 7, 1)):
         raise ConfigMismatchError(
             f"{place}: must be the configuration of case {folder.name}, got that of "
             f"{found}; the folder was changed: move it away, and the case is run again"

@@ -9,7 +9,7 @@ from dfl_unlearn._core.files.atomic_write import from_json, to_json
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.reporting.results.sweep_cases import Case, point_key
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, VERSION_0_6
 
 _log = logging.getLogger(__name__)
 
@@ -66,6 +66,9 @@ def _base_config_key(
     base = from_json(to_json("base", plan["base"]))
     for section in _NO_RESULT:
         base.pop(section, None)
+    default = "checked" if plan.get("algorithms", 1) > VERSION_0_6 else "widest"
+    if _get_entry(base.get("data"), "header") == default:  # earlier plans lack it
+        del base["data"]["header"]
     for axis in axes:
         for field in axis.split(","):
             _remove_entry(base, field.strip().split("."))

@@ -20,7 +20,7 @@ from dfl_unlearn._core.dataclass_parsing import (
     declared_settings,
     parse_dataclass_strict,
 )
-from dfl_unlearn._core.settings_serialization import RELEASE, release_defaults
+from dfl_unlearn._core.settings_serialization import release_defaults
 from dfl_unlearn.data.datasets import Dataset, datasets, is_table
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.extractors.interface import FeatureOptions
@@ -193,9 +193,9 @@ def rebuild_raw_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData
     data = PeerData.load(**loading)
     data = first_peers(data, first or data.n)
     data = data if order is None else data.arranged(order)
-    if STATISTICS in manifest["data"]:  # the recipe keeps the user's own choice
+    if data.recipe and STATISTICS in manifest["data"]:  # keep the user's own choice
         stated = manifest["data"]["recipe"]["dataset_options"].get("statistics", "test")
-        options = {**options, "statistics": stated}
+        options = {**data.recipe["dataset_options"], "statistics": stated}
         data = replace(data, recipe={**recipe, "dataset_options": options})
     if planted is not None:
         settings = parse_dataclass_strict(BackdoorSettings, planted, "manifest.json")
@@ -252,7 +252,7 @@ def _release_of_data(manifest: Mapping[str, Any]) -> int:
         return 1
     if is_table(known["recipe"]["dataset"]) and STATISTICS not in known:
         return 2
-    return RELEASE if RECORDS in known else 3
+    return 7 if RECORDS in known else 3  # a later recipe states what differs from 7
 
 
 def _dataset_options(
@@ -331,6 +331,8 @@ def data_mismatch_remedy(folder: RunFolder, known: Mapping[str, Any]) -> str:
         )
     elif RECORDS not in known and (known["recipe"] or {}).get("partition") == "lists":
         remedy += "; for a run of an earlier version, give the partition legacy=True"
+    if not files and STATISTICS in known:
+        remedy += "; for a CSV file as 0.6.0 read it, give from_table header='widest'"
     if "features" in (known["recipe"] or {}):
         remedy += (
             "; if samples and extractor are unchanged, another device or batch size "

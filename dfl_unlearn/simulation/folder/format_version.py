@@ -65,6 +65,8 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     is_corrected = INPUTS_CORRECTED in manifest or NO_CLASS_SCORES in manifest
     if is_corrected or any("lasting" in past for past in requests):
         return {**manifest, "format": 8}
+    if _dataset_options(manifest).get("header") == "checked":
+        return {**manifest, "format": 8}
     if PROMPT in manifest or any("departed" in past for past in requests):
         return {**manifest, "format": 7}
     if CONTENTS in manifest["data"]:
@@ -99,12 +101,16 @@ def _with_format_version(manifest: Mapping[str, Any]) -> dict[str, Any]:
     return {**manifest, "format": 2 if later else 1}
 
 
+def _dataset_options(manifest: Mapping[str, Any]) -> dict[str, Any]:
+    return dict((manifest["data"]["recipe"] or {}).get("dataset_options", {}))
+
+
 def _has_later_table(manifest: Mapping[str, Any]) -> bool:
     """Return whether a table has options or requests that version 0.3.0 lacks."""
     data = manifest["data"]
     if STATISTICS not in data:
         return False
-    options = (data["recipe"] or {}).get("dataset_options", {})
+    options = _dataset_options(manifest)
     changed = any(STATISTICS in past for past in manifest.get("committed", ()))
     declared = options.get("split") == "by_id" or options.get("categories")
     return bool(changed or declared or "withdrawn" in data[STATISTICS])
