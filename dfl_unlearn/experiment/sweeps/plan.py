@@ -39,7 +39,7 @@ from dfl_unlearn.experiment.sweeps.objects_to_config import (
     register_entries,
 )
 from dfl_unlearn.reporting.results.sweep_view import shown
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_3, VERSION_0_6
 
 MAX_ERRORS = 20
 _NOT_HASHED = ("format", "name", "execution", "report")
@@ -98,8 +98,9 @@ class Sweep:
         name: The sweep's name, which the command line uses for its folder.
         earlier_defaults: Whether protocols have the defaults of version 0.1.0, so that
             a ``fine-tune`` without a ``learning_rate`` uses ``last``.
-        release: Number of the release whose defaults omitted settings have. For an
-            existing folder, ``run_sweep`` sets both as its first cases had them.
+        release: Number of the release whose defaults omitted settings have. The
+            default stands for the present ones, and 5 to 7 for those of 0.3.0 to 0.6.0.
+            For an existing folder, ``run_sweep`` sets both as its first cases had them.
         objects: The graphs, data, models and metrics that ``base`` and ``axes`` refer
             to by name; filled in from the objects given there.
 
@@ -121,7 +122,7 @@ class Sweep:
     seeds: Sequence[int] = (0,)
     name: str = "sweep"
     earlier_defaults: bool = False
-    release: int = PRESENT_DEFAULTS
+    release: int = VERSION_0_3
     objects: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -130,6 +131,8 @@ class Sweep:
         validate.integer(
             error=ConfigError, at_least=1, at_most=RELEASE, release=self.release
         )
+        if self.release == VERSION_0_3:
+            object.__setattr__(self, "release", PRESENT_DEFAULTS)
         self._convert_objects()
         object.__setattr__(self, "seeds", tuple(to_json_value(self.seeds)))
         check_axes(self.axes, self.mode, self.samples)

@@ -76,7 +76,8 @@ def _release_of(root: Path, plan: Mapping[str, Any]) -> int:
     if table and "format" in base and "legacy" not in data:
         return 2
     if not plan.get("earlier_inputs", True):
-        return int(plan.get("algorithms", VERSION_0_3))
+        # 0.4.0 has the defaults of 0.3.0, whose number stands for the present ones.
+        return max(int(plan.get("algorithms", VERSION_0_3)), VERSION_0_4)
     if not plan.get("earlier_defaults", True):
         return 3
     # The base may be incomplete, or a later version may have rewritten it.

@@ -36,7 +36,7 @@ from dfl_unlearn.reporting.results.sweep_view import CASE
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
 from dfl_unlearn.simulation.training_cache.shared_training_index import TrainingIndex
 from dfl_unlearn.tracing.influence_trace import InfluenceMode
-from dfl_unlearn.unlearning.algorithm_release import algorithms_of
+from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, algorithms_of
 
 _log = logging.getLogger(__name__)
 
@@ -135,7 +135,8 @@ def check_case_folder(folder: Path) -> None:
             f"readable ({type(error).__name__}); move the folder away, and the case is "
             "run again"
         ) from error
-    if all(case_name_of_config(config, x) != folder.name for x in (RELEASE, 7, 1)):
+    earlier_names = (case_name_of_config(config, x) for x in (VERSION_0_6, 1))
+    if found != folder.name and folder.name not in earlier_names:
         raise ConfigMismatchError(
             f"{place}: must be the configuration of case {folder.name}, got that of "
             f"{found}; the folder was changed: move it away, and the case is run again"
