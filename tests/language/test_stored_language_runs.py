@@ -56,7 +56,7 @@ def test_a_cut_prompt_is_kept(tmp_path):
     decode = model.encoder.tokenizer.decode
     assert texts[0].question in decode(now.encoder.pair(texts[0])[0])
     assert decode(old.encoder.pair(texts[0])[0]) == "<ask>"
-    assert (new_format, old_format) == (8, 6)
+    assert (new_format, old_format) == (8, 7)
 
 
 def test_frozen_biases_are_kept(tmp_path):
@@ -64,7 +64,7 @@ def test_frozen_biases_are_kept(tmp_path):
     now, new_format = reopened(model, model, tmp_path / "new")
     old, old_format = reopened(model.with_inputs_of_0_6(), model, tmp_path / "old")
     assert now.size > old.size == with_adapter(lora()).size
-    assert (new_format, old_format) == (8, 6)
+    assert (new_format, old_format) == (8, 7)
 
 
 def test_the_main_branch_of_a_base_is_kept(tmp_path, monkeypatch):
@@ -73,7 +73,7 @@ def test_the_main_branch_of_a_base_is_kept(tmp_path, monkeypatch):
     main = tf.AutoModelForCausalLM.from_pretrained("lab/base")
     earlier = LoraModel(on_base(main, name), encoder, TEXTS)
     model = LoraModel(network, encoder, TEXTS)
-    assert reopened(earlier, model, tmp_path / "old")[1] == 6
+    assert reopened(earlier, model, tmp_path / "old")[1] == 7
     assert reopened(model, model, tmp_path / "new")[1] == 8
 
 
@@ -81,7 +81,7 @@ def test_a_run_that_0_6_reads_correctly_keeps_its_format(tmp_path):
     network = adapted(lora(use_rslora=True))
     model = LoraModel(network, Encoder(llama()[1], system="S"), TEXTS)
     assert model.with_inputs_of_0_6() is model
-    assert reopened(model, model, tmp_path / "run")[1] == 6
+    assert reopened(model, model, tmp_path / "run")[1] == 7
 
 
 REFUSED = {  # a program that is refused now, and the last version that ran it
