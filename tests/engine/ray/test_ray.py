@@ -11,6 +11,7 @@ import pytest
 import torch
 from networks import blobs, needs_a_compiler
 
+import dfl_unlearn as dfl
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.ray import auto_backend
 from dfl_unlearn.engine.ray.block_assignment import assign_blocks_to_workers
@@ -78,6 +79,30 @@ def test_one_digest_for_inline_and_any_number_of_workers(shared_ray, model, kern
         assert all(owned)
         pids = {w["pid"] for w in there.info["execution"]["workers"]}
         assert len(pids - {os.getpid()}) == workers
+
+
+@pytest.mark.ray
+def test_a_random_loss_and_a_retraining_with_new_batches_repeat_on_workers(shared_ray):
+    def noisy(logits, labels):
+        noise = torch.randn_like(logits)
+        return torch.nn.functional.cross_entropy(logits + noise, labels)
+
+    width = DATA.store.inputs[0].numel()
+    module = torch.nn.Sequential(
+        torch.nn.Flatten(), torch.nn.Linear(width, DATA.num_classes)
+    )
+    model = dfl.FlatModel.from_module(module, noisy, saw="no_data")
+    churn = dfl.MarkovChurn(p_leave=0.2, p_return=0.7)
+    config = replace(MOMENTUM, rounds=2, faults=dfl.FaultPlan(models=(churn,)))
+    here = simulate(TOPOLOGY, DATA, model, config)
+    assert on_ray(config, 2, model).digest == here.digest
+    request = dfl.ForgetRequest.whole_peer(5)
+    protocol = dfl.Retrain(coupled=False, seed_offset=1)
+    inline, on_workers = (
+        dfl.unlearn(here, request, protocol, execution=execution).state.params
+        for execution in (None, ExecutionConfig(engine="ray", workers=2))
+    )
+    assert inline.equal(on_workers)
 
 
 @pytest.mark.ray
