@@ -39,7 +39,11 @@ from dfl_unlearn.accounting.mechanisms import GaussianMechanism, check_scale
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_to_epsilon
 from dfl_unlearn.accounting.references import EMPTY_POSITIONS as EMPTY_POSITIONS
 from dfl_unlearn.accounting.references import NEVER_HAD as NEVER_HAD
-from dfl_unlearn.accounting.references import UnstatedReference, reference_in_notes
+from dfl_unlearn.accounting.references import (
+    UnstatedReference,
+    reference_in_notes,
+    reference_note,
+)
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
 
 __all__ = ["Assumption", "Certificate", "Status", "certify", "status_from_assumptions"]
@@ -474,8 +478,6 @@ class Certificate:
             f"{self.accountant}",
             f"  noise: {noise}   numerics: {_NUMERICS[self.numerics]}",
         ]
-        if self.status not in CLAIMED:  # otherwise the summary names it
-            lines.append(f"  nominal reference: {self.reference}")
         if self.covers != ("all",):
             lines.append(f"  covers parameters: {', '.join(self.covers)}")
         if self.pending_peers:
@@ -556,8 +558,8 @@ def certify(
         exposure: Information that was seen before the request or is still stored.
         covers: Parameter groups that the guarantee covers.
         notes: Additional remarks.
-        reference: What the outcome is indistinguishable from, in words; see
-            ``Certificate`` for the default.
+        reference: What the outcome is indistinguishable from, in words. The first note
+            repeats it. See ``Certificate`` for the default.
         adaptive: Whether the request was chosen after seeing released models.
         kept_state: Whether peers retain pre-request state after the outcome is applied.
         exact: Whether the outcome equals retraining.
@@ -579,6 +581,7 @@ def certify(
         reasons.append(f"{len(pending_peers)} peers are not corrected yet")
         status = "pending" if status in CLAIMED else status
     claimed = status in CLAIMED
+    stated = [reference_note(reference)] if reference else []
     return Certificate(
         status=status,
         method=method,
@@ -606,9 +609,16 @@ def certify(
         pending_peers=tuple(pending_peers),
         exposure=tuple(exposure),
         covers=tuple(covers),
-        notes=tuple(dict.fromkeys((*notes, *epsilon_notes(epsilon)))),
+        notes=tuple(dict.fromkeys((*stated, *notes, *epsilon_notes(epsilon)))),
         reference=reference,
     )
+
+
+def with_reference(certificate: Certificate, reference: str) -> Certificate:
+    """Return a certificate with another reference, also in the note that repeats it."""
+    former, present = map(reference_note, (certificate.reference, reference))
+    notes = tuple(present if note == former else note for note in certificate.notes)
+    return replace(certificate, reference=reference, notes=notes)
 
 
 def with_condition(certificate: Certificate, assumed: Assumption) -> Certificate:

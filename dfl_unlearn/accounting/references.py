@@ -23,6 +23,11 @@ class UnstatedReference(str):
     """A reference that was read from a certificate's notes, and follows them."""
 
 
+def reference_note(reference: str) -> str:
+    """Return the note that repeats a stated reference, for programs that look there."""
+    return f"the reference is {reference}"
+
+
 def reference_in_notes(notes: Sequence[str]) -> str:
     """Return the reference of a certificate without that field.
 

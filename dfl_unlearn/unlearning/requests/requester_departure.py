@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from dfl_unlearn._core import peer_names
+from dfl_unlearn.accounting.certificate import with_reference
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.failures.absent_owners import without_models_of
 from dfl_unlearn.engine.trained_run import TrainedRun
@@ -99,7 +100,7 @@ def with_departures_in_reference(outcome: "Outcome") -> "Outcome":
     reference = ", ".join([claim.reference, *filter(clauses.get, clauses)])
     if reference == claim.reference:
         return outcome
-    return replace(outcome, certificate=replace(claim, reference=reference))
+    return replace(outcome, certificate=with_reference(claim, reference))
 
 
 def drop_departed_peers(outcome: "Outcome") -> "Outcome":

@@ -188,7 +188,10 @@ def test_uncoupled_and_short_retraining_say_which_batches_they_take():
 )
 def test_the_reference_says_whether_a_departing_peer_takes_part(protocol, clause):
     request = ForgetRequest.whole_peer(2, departure="leave")
-    assert unlearn(trained(3), request, protocol).certificate.reference.endswith(clause)
+    claim = unlearn(trained(3), request, protocol).certificate
+    assert claim.reference.endswith(clause)
+    # A program that builds a certificate from these notes gets the same reference.
+    assert replace(claim, reference="").reference == claim.reference
 
 
 def test_a_method_at_one_of_two_peers_has_only_a_nominal_reference():
@@ -197,7 +200,8 @@ def test_a_method_at_one_of_two_peers_has_only_a_nominal_reference():
     protocol = dfl.AtPeer(method=RetrainMethod(recipe=TrainingRecipe(epochs=1)))
     claim = unlearn(run, ForgetRequest.samples(1, [2, 5]), protocol).certificate
     assert claim.status == "heuristic"  # the other peer keeps what it has learned
-    assert f"nominal reference: {OWN_RECIPE}" in claim.to_text()
+    assert claim.reference == OWN_RECIPE
+    assert claim.notes.count(f"the reference is {OWN_RECIPE}") == 1
 
 
 def test_a_stored_certificate_keeps_the_wording_of_its_reference():
