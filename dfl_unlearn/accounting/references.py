@@ -13,7 +13,7 @@ NEW_BATCHES = (
 OWN_RECIPE = (
     "training on the retain set by the method's own recipe instead of the run's"
 )
-NOT_FINITE = "a finite retraining run is not the reference"
+NOT_FINITE = "that reference is not a finite retraining run"
 """The note of a guarantee that compares with a minimizer or a fixed point."""
 
 _IN_A_NOTE = re.compile(r"(?:the reference is|compares with) (.+?)(?:;|, not |$)")

@@ -230,7 +230,7 @@ class JointRefitVariant(GraphVariant):
             assumptions=(_EXACT, *run.conditions(request, steps=False)),
             reference="the least-squares fit on the remaining graph with the same "
             "later rounds",
-            notes=("the run's own training is not the reference",),
+            notes=("that reference is not the run's training",),
         )
         return peers.outcome(certificate=certificate, notes=(_SUMS,))
 

@@ -374,7 +374,7 @@ def _certificate(run: TrainedRun, request: ForgetRequest, fit: _Fit) -> Certific
         ),
         reference=f"{method} without the forget set",
         notes=(
-            "a repetition of gossip training is not the reference",
+            "that reference is not a repetition of gossip training",
             "the requester, the number of samples at each peer and the indices of "
             "the forgotten ones are treated as public",
         ),
