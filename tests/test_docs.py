@@ -1,21 +1,24 @@
 """Code blocks in the documentation run, and the files that it names exist."""
 
-import json
 import re
-import subprocess
-import sys
 import tomllib
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
 
 from dfl_unlearn.experiment.config_files import read_experiment
-from dfl_unlearn.unlearning.contracts import methods, unlearners
+from tests.manual import (
+    LIST,
+    ROOT,
+    blocks,
+    examples,
+    is_real_output,
+    run_examples,
+    shown_outputs,
+    with_current_lists,
+)
 
-ROOT = Path(__file__).parent.parent
-PLUGINS = ROOT / "tests" / "plugins"
 DOCUMENTS = sorted(
     [
         *ROOT.glob("*.md"),
@@ -26,96 +29,58 @@ DOCUMENTS = sorted(
         ROOT / "topologies/README.md",
     ]
 )
-# As in pyproject.toml: importing Flower imports typer, which uses old names of click.
-WARNINGS = ("-W", "error", "-W", "ignore:'click:DeprecationWarning")
 # Pages whose code runs for every change; each page needs a process of its own.
 FIRST_READ = {"README.md"}
-RUN_BLOCKS = """
-import json, os, sys, traceback
-answers = {}
-for line, code in json.load(sys.stdin).items():
-    try:
-        exec(compile(code, f"block in line {line}", "exec"), {"__name__": "__main__"})
-        answers[line] = ""
-    except BaseException:
-        answers[line] = traceback.format_exc()
-json.dump(answers, open("answers.json", "w"))
-"""
-
-
-def blocks(path, language):
-    """First line number and text of every fenced block of a language."""
-    found, start, lines = {}, None, []
-    for number, line in enumerate(path.read_text().splitlines(), 1):
-        if start is None and line.startswith("```"):
-            start, wanted, lines = number + 1, line == f"```{language}", []
-        elif line == "```":
-            if wanted:
-                found[start] = "\n".join(lines) + "\n"
-            start = None
-        else:
-            lines.append(line)
-    assert start is None, f"{path.name}: the block before line {start} has no end"
-    return found
-
-
-def runnable():
-    """Blocks to run; whole plugin files are run by test_adding.py instead."""
-    files = {path.read_text() for path in PLUGINS.glob("*.py")}
-    for path in DOCUMENTS:
-        scripts = blocks(path, "python")
-        if path == ROOT / "README.md":  # its blocks continue each other
-            scripts = {min(scripts): "".join(scripts.values())}
-        for line, code in scripts.items():
-            if code not in files:
-                yield path, line, code
-
-
-@pytest.fixture(scope="module")
-def answers(tmp_path_factory):
-    """Runs all blocks of a document in a fresh process; '' or a traceback each."""
-    known = {}
-
-    def ask(path):
-        if path not in known:
-            folder = tmp_path_factory.mktemp("document")
-            code = {line: code for where, line, code in runnable() if where == path}
-            subprocess.run(
-                [sys.executable, *WARNINGS, "-c", RUN_BLOCKS],
-                input=json.dumps(code),
-                text=True,
-                cwd=folder,
-                env={
-                    "PYTHONPATH": f"{PLUGINS}:{ROOT}",
-                    "PATH": "",
-                    "HOME": str(folder),
-                    "OMP_NUM_THREADS": "1",  # as conftest.py says
-                },
-                stdout=subprocess.DEVNULL,
-                check=True,
-            )
-            known[path] = json.loads((folder / "answers.json").read_text())
-        return known[path]
-
-    return ask
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("path", "line"),
+    "path",
     [
         pytest.param(
             path,
-            line,
-            id=f"{path.relative_to(ROOT)}:{line}",
+            id=str(path.relative_to(ROOT)),
             marks=() if path.name in FIRST_READ else pytest.mark.slow,
         )
-        for path, line, _ in runnable()
-        if path != ROOT / "topologies/README.md"  # loads a file that the reader has
+        for path in DOCUMENTS
+        if examples(path)
+        and path != ROOT / "topologies/README.md"  # loads a file that the reader has
     ],
 )
-def test_a_python_block_runs_as_it_stands(path, line, answers):
-    assert answers(path)[str(line)] == ""
+def test_the_examples_of_a_page_run_and_print_what_it_shows(path, tmp_path):
+    answers = run_examples(path, tmp_path)
+    assert [answer.error for answer in answers.values() if answer.error] == []
+    for line, shown in shown_outputs(path).items():
+        printed = answers[line].printed
+        assert is_real_output(shown.text, printed), f"line {line} prints:\n{printed}"
+
+
+@pytest.mark.parametrize(
+    ("shown", "is_real"),
+    [
+        ("ring 0.9312\nstar 0.8120\n12 peers", True),
+        ("...\nstar   0.8121\n...", True),
+        ("ring 0.9312\n...\n12 peers", True),
+        ("ring 0.9312\n12 peers", False),
+        ("ring 0.9312\nstar 0.8120", False),
+        ("...\nstar 0.9312\n...", False),
+        ("...\ntorus 0.8120\n...", False),
+        ("...\n11 peers", False),
+        ("", False),
+    ],
+)
+def test_a_shown_output_may_differ_only_by_rounding_and_marked_gaps(shown, is_real):
+    assert is_real_output(shown, "ring 0.9312\nstar 0.8120\n12 peers\n") == is_real
+
+
+@pytest.mark.parametrize(
+    "path",
+    [path for path in DOCUMENTS if LIST.search(path.read_text())],
+    ids=lambda p: str(p.relative_to(ROOT)),
+)
+def test_generated_lists_are_those_of_the_registries(path):
+    text = path.read_text()
+    assert text == with_current_lists(text), f"run python -m tests.manual {path}"
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: str(p.relative_to(ROOT)))
@@ -177,19 +142,6 @@ def table_rows(path, column):
         if column in head:
             return [dict(zip(head, row, strict=True)) for row in rows]
     raise AssertionError(f"{path.name} has no table with the column {column}")
-
-
-@pytest.mark.parametrize("registry", [unlearners, methods], ids=lambda r: r.kind)
-def test_the_page_of_methods_lists_exactly_those_there_are(registry):
-    page = (ROOT / "docs" / "methods.md").read_text()
-    network, local = page.split("## Methods for one model")
-    text = local if registry is methods else network
-    table = re.findall(r"^\| `([a-z0-9-]+)` \|", text, re.MULTILINE)
-    assert sorted(table) == sorted(
-        name
-        for name in registry.names()
-        if registry.get(name).__module__.startswith("dfl_unlearn.")
-    )
 
 
 def test_constraints_are_pins_without_addresses():
