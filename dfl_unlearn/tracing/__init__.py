@@ -1,1 +1,10 @@
-"""Influence of one peer's data on the models of all peers."""
+"""Influence of one peer's data on the models of all peers.
+
+Read ``peer_influence.py`` first. It has the function ``influence``, which returns the
+``InfluenceTrace`` of ``influence_trace.py``: one value per round and peer.
+``exact_influence.py`` measures these values by differentiating a replay of training,
+and ``round_derivative.py`` has the derivative of one round. ``light_cone.py`` tells
+from the graph alone which peers the data can have reached.
+
+What a protocol leaves of this influence is measured in ``dfl_unlearn.evaluation.twin``.
+"""
