@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from replays import replay_request
 from stand_in_device import StandIn
 from torch import nn
 
@@ -35,7 +36,6 @@ from dfl_unlearn.models.curvature.objective_and_operators import (
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning import attempt_identity
-from dfl_unlearn.unlearning.storage.replay_committed_requests import replay_request
 
 pytestmark = pytest.mark.long
 

@@ -28,7 +28,6 @@ from dfl_unlearn.unlearning.protocols.fine_tune import FineTune as GossipFineTun
 from dfl_unlearn.unlearning.storage.outcomes import (
     commit_outcome,
     load_outcomes,
-    save_outcome,
 )
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 3])
@@ -137,8 +136,8 @@ def test_a_protocol_that_does_not_hand_it_on_ends_it(stored):
 
 def test_an_outcome_in_memory_is_saved_with_it(stored):
     outcome = unlearn(stored, REQUEST, PINS)
-    save_outcome(outcome, stored.folder)
-    (read,) = load_outcomes(load_run(stored.folder, data=DATA))
+    commit_outcome(outcome)
+    read = load_run(stored.folder, data=DATA)
     assert same(read.personal, outcome.personal)
 
 

@@ -45,7 +45,6 @@ from dfl_unlearn.unlearning.storage import outcomes
 from dfl_unlearn.unlearning.storage.outcomes import (
     commit_outcome,
     load_outcomes,
-    save_outcome,
 )
 
 DATA = blobs([12, 7, 9, 10])
@@ -369,11 +368,11 @@ def test_another_reference_of_the_same_request_is_kept_beside_it(run):
 
 def test_an_outcome_made_in_memory_can_be_kept(run):
     outcome = unlearn(run, REQUEST, "newton-fisher")
-    place = save_outcome(outcome, run.folder)
-    (read,) = load_outcomes(again(run))
-    assert place.name == "r0.newton-fisher"
-    assert read.certificate == outcome.certificate
-    assert read.ledger.path == place / "ledger.jsonl"
+    commit_outcome(outcome)
+    assert (run.folder / "outcomes/r0.newton-fisher/ledger.jsonl").is_file()
+    stored = again(run).carried_out[0].certificate
+    # Storing it adds the folder to what the certificate does not cover.
+    assert replace(stored, exposure=()) == replace(outcome.certificate, exposure=())
 
 
 def test_a_run_in_memory_has_no_attempts_on_disk():

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pytest
 import torch
+from replays import replay_request
 from sequences.settings import dataset, samples, trained
 
 from dfl_unlearn import (
@@ -40,7 +41,6 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.unlearning import apply
 from dfl_unlearn.unlearning.contracts import protocols
-from dfl_unlearn.unlearning.storage.replay_committed_requests import replay_request
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

@@ -16,10 +16,8 @@ from typing import Any, Literal, get_args
 
 import torch
 from torch import Tensor
-from torch.optim.lr_scheduler import LRScheduler
 
 from dfl_unlearn._core import validate
-from dfl_unlearn._core.optimizer_step import step_optimizer
 from dfl_unlearn.errors import InvalidArgumentError, InvalidHyperparameterError
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
@@ -30,13 +28,6 @@ class DualOptimizer:
     """A ``forget`` and a ``retain`` optimizer of the same parameters.
 
     Both decay the weights if both have a weight decay: twice per pair of steps.
-
-    Example:
-        >>> w = torch.zeros(2, requires_grad=True)
-        >>> dual = DualOptimizer([w], torch.optim.Adam([w]), torch.optim.SGD([w]))
-        >>> w.sum().backward()
-        >>> dual.forget_step()
-        >>> dual.zero_grad()
     """
 
     def __init__(
@@ -44,15 +35,11 @@ class DualOptimizer:
         params: Iterable[Tensor],
         forget: torch.optim.Optimizer,
         retain: torch.optim.Optimizer,
-        *,
-        forget_scheduler: LRScheduler | None = None,
-        retain_scheduler: LRScheduler | None = None,
     ) -> None:
         """Combine two optimizers."""
         self.params = list(params)
         self.forget = forget
         self.retain = retain
-        self._schedulers = {"forget": forget_scheduler, "retain": retain_scheduler}
         wanted = {id(p) for p in self.params}
         if forget is retain:
             raise InvalidArgumentError(
@@ -67,31 +54,6 @@ class DualOptimizer:
                     f"{len(held)} of which {len(held & wanted)} are the same objects; "
                     "make both optimizers from the same list"
                 )
-            scheduler = self._schedulers[name]
-            if scheduler is not None and scheduler.optimizer is not optimizer:
-                raise InvalidArgumentError(
-                    f"{name}_scheduler: must schedule the {name} optimizer, got one of "
-                    f"another {type(scheduler.optimizer).__name__}; make it from that"
-                )
-
-    def forget_step(self) -> None:
-        """Take a forget step from the gradients in ``.grad``."""
-        self._step("forget", self.forget)
-
-    def retain_step(self) -> None:
-        """Take a retain step from the gradients in ``.grad``."""
-        self._step("retain", self.retain)
-
-    def _step(self, name: str, optimizer: torch.optim.Optimizer) -> None:
-        step_optimizer(optimizer)
-        scheduler = self._schedulers[name]
-        if scheduler is not None:
-            scheduler.step()
-
-    def zero_grad(self) -> None:
-        """Clear the gradients."""
-        for p in self.params:
-            p.grad = None
 
     @property
     def optimizer_floats(self) -> int:
@@ -104,25 +66,6 @@ class DualOptimizer:
             if isinstance(value, Tensor) and value.shape == p.shape and value.ndim
         }
         return sum(held.values())
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the states of both optimizers and their schedulers, by name."""
-        state = {
-            "forget": self.forget.state_dict(),
-            "retain": self.retain.state_dict(),
-        }
-        for name, scheduler in self._schedulers.items():
-            if scheduler is not None:
-                state[f"{name}_scheduler"] = scheduler.state_dict()
-        return state
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the state returned by ``state_dict``."""
-        self.forget.load_state_dict(state["forget"])
-        self.retain.load_state_dict(state["retain"])
-        for name, scheduler in self._schedulers.items():
-            if scheduler is not None:
-                scheduler.load_state_dict(state[f"{name}_scheduler"])
 
 
 class DecoupledAdam(DualOptimizer):
@@ -163,20 +106,11 @@ class DecoupledAdam(DualOptimizer):
             for spec in (forget, retain)
         ]
         super().__init__(listed, *halves)
-        self._shared = [
-            name for name, own in (("m", decouple_m), ("v", decouple_v)) if not own
-        ]
-        self._share_moments()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the state from ``state_dict``; shared moments stay shared."""
-        super().load_state_dict(state)
-        self._share_moments()
-
-    def _share_moments(self) -> None:
-        """Make both optimizers hold the same tensors for each shared moment."""
-        for p in self.params:
-            for name in self._shared:
+        decoupled = {"m": decouple_m, "v": decouple_v}
+        shared = [name for name, is_own in decoupled.items() if not is_own]
+        # Both optimizers hold the same tensors for a shared moment and its step count.
+        for p in listed:
+            for name in shared:
                 for key in (name, f"{name}_steps"):
                     self.retain.state[p][key] = self.forget.state[p][key]
 
@@ -205,13 +139,6 @@ class _PerMomentAdam(torch.optim.Optimizer):
             for name in ("m", "v"):
                 self.state[p][name] = torch.zeros_like(p, dtype=self._dtype)
                 self.state[p][f"{name}_steps"] = torch.tensor(0.0)
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        super().load_state_dict(state_dict)
-        # torch casts what it loads to the parameters' type.
-        for state in self.state.values():
-            for name in ("m", "v"):
-                state[name] = state[name].to(self._dtype or state[name].dtype)
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]

@@ -6,7 +6,7 @@ partitioned into S shards, and each shard into R slices. One member is trained p
 in R stages, stage i on the slices 0..i, with a checkpoint before every stage. To
 unlearn a sample of slice j, its member returns to the checkpoint before stage j, which
 never saw the sample, and repeats the remaining stages. The prediction is the members'
-mean probability or their vote.
+mean probability.
 
 With equal slices and the same number of epochs in every stage, unlearning one uniformly
 drawn sample costs ``(2 R + 1) / (3 R)`` of a member's training in expectation (the mean
@@ -35,7 +35,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.nn import functional
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Assumption, Certificate
@@ -295,9 +294,3 @@ class SisaEnsemble:
         """
         outputs = self.model.predict_all(self.members, inputs)
         return (outputs.softmax(dim=2) if outputs.ndim == 3 else outputs).mean(dim=0)
-
-    def vote(self, inputs: Tensor) -> Tensor:
-        """Return the fraction of members that predict each class, ``(B, C)``."""
-        outputs = self.model.predict_all(self.members, inputs)
-        named = functional.one_hot(outputs.argmax(dim=2), outputs.shape[2])
-        return named.to(self.members).mean(dim=0)

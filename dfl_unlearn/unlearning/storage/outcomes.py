@@ -82,16 +82,6 @@ _JOINT = ("joint", "view_joint", "transcript")
 _STATE = "state.safetensors"
 
 
-def save_outcome(outcome: Outcome, folder: str | Path) -> Path:
-    """Save an in-memory outcome in a run folder and return its directory.
-
-    ``unlearn(folder=...)`` does this automatically.
-    """
-    run_folder = RunFolder(folder)
-    with run_folder.locked():
-        return run_folder.path(_save(_after_erasure(outcome, folder), run_folder))
-
-
 def _after_erasure(outcome: Outcome, path: str | Path) -> Outcome:
     """Move an outcome from before an erasure to the erased run, if it can be."""
     old, run = outcome.run, reloaded_after_erasure(outcome.run, path)
@@ -119,15 +109,6 @@ def _after_erasure(outcome: Outcome, path: str | Path) -> Outcome:
         info={},
         notes=("its measurements are not stored, since they preceded an erasure",),
     )
-
-
-def _save(outcome: Outcome, folder: RunFolder) -> str:
-    run = outcome.run
-    place = OutcomeFolder.open(folder, outcome.request, outcome.protocol, run)
-    place.ledger_path.unlink(missing_ok=True)  # left by an interrupted save
-    outcome.ledger.save(place.ledger_path)
-    place.write(outcome)
-    return place.rel
 
 
 def load_outcomes(run: TrainedRun) -> list[Outcome]:
@@ -339,7 +320,11 @@ def _ensure_saved(outcome: Outcome, folder: RunFolder) -> str:
     path = outcome.ledger.path
     if path is not None and path.resolve().parent.parent == folder.path("outcomes"):
         return f"outcomes/{path.parent.name}"
-    return _save(outcome, folder)
+    place = OutcomeFolder.open(folder, outcome.request, outcome.protocol, outcome.run)
+    place.ledger_path.unlink(missing_ok=True)  # left by an interrupted save
+    outcome.ledger.save(place.ledger_path)
+    place.write(outcome)
+    return place.rel
 
 
 def kept_certificate(outcome: Outcome) -> Certificate | None:

@@ -111,25 +111,6 @@ def with_first_statistics(
     return data
 
 
-def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outcome:
-    """Replay a committed request on the run as it was before that request.
-
-    ``run``, e.g. trained again, must still contain the forget set.
-
-    Returns:
-        The outcome, whose state, ledger entries and releases are bitwise identical to
-        the committed ones, or within a tolerance if another platform took part.
-        ``outcome.as_run()`` is the run after the request.
-
-    Raises:
-        ReplayDivergedError: If the result differs, or nothing stored can verify it.
-    """
-    outcome, verified = compared_replay(run, folder, request_id)
-    if not verified:
-        raise unverifiable(request_id)
-    return outcome
-
-
 def unverifiable(request_id: str) -> ReplayDivergedError:
     """Return the error for a replayed state that has no stored value to agree with."""
     return ReplayDivergedError(
@@ -143,7 +124,18 @@ def unverifiable(request_id: str) -> ReplayDivergedError:
 def compared_replay(
     run: TrainedRun, folder: str | Path, request_id: str
 ) -> tuple[Outcome, bool]:
-    """Replay as ``replay_request``; also return whether the result was verified."""
+    """Replay a committed request on the run as it was before that request.
+
+    ``run``, e.g. trained again, must still contain the forget set.
+
+    Returns:
+        The outcome, and whether anything stored could verify it. If so, its state,
+        ledger entries and releases are bitwise identical to the committed ones, or
+        within a tolerance if another platform took part.
+
+    Raises:
+        ReplayDivergedError: If the result differs.
+    """
     place = RunFolder(folder)
     found = [x for x in committed_requests(folder) if x.request_id == request_id]
     if not found:

@@ -187,9 +187,6 @@ def test_members_say_together_what_each_says(run):
     x = task.forget.inputs
     each = torch.stack([task.model.predict(m, x) for m in ensemble.members])
     torch.testing.assert_close(ensemble.mean(x), each.softmax(dim=2).mean(dim=0))
-    votes = ensemble.vote(x)
-    for row, named in zip(votes, each.argmax(dim=2).T, strict=True):
-        assert row.tolist() == [(named == c).double().mean() for c in range(3)]
     torch.testing.assert_close(outcome.params, ensemble.members.mean(dim=0))
     with pytest.raises(MissingInputError, match="sisa-states"):
         SisaEnsemble.of(task.model, {})

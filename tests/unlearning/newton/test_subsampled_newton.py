@@ -10,6 +10,7 @@ import pytest
 import torch
 from networks import blobs
 from noises import measured
+from replays import replay_request
 from torch import nn
 from torch.nn import functional
 
@@ -39,7 +40,6 @@ from dfl_unlearn.unlearning.algorithm_release import (
     algorithms_of,
 )
 from dfl_unlearn.unlearning.protocols.newton import correction_solvers
-from dfl_unlearn.unlearning.storage.replay_committed_requests import replay_request
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4, 9])
 BARE = NewtonFisher(recovery_rounds=0)

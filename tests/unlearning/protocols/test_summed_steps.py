@@ -7,6 +7,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
+from replays import replay_request
 from torch import nn
 
 from dfl_unlearn import (
@@ -36,7 +37,6 @@ from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     step_work,
 )
 from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
-from dfl_unlearn.unlearning.storage.replay_committed_requests import replay_request
 
 SUMMED = FastRetrain(solver="summed")
 SIZES = [70, 31, 95, 44]

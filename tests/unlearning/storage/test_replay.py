@@ -7,6 +7,7 @@ import warnings
 import pytest
 import torch
 from networks import blobs
+from replays import replay_request
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
@@ -27,7 +28,6 @@ from dfl_unlearn.unlearning.storage import attempt_folders
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 from dfl_unlearn.unlearning.storage.replay_committed_requests import (
     committed_requests,
-    replay_request,
 )
 
 DATA = blobs([12, 7, 9, 10])

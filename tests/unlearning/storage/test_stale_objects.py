@@ -25,7 +25,7 @@ from dfl_unlearn import (
 from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.simulation.folder.reloading import unerased_rows
 from dfl_unlearn.tracing.save_traces import save_influence
-from dfl_unlearn.unlearning.storage.outcomes import load_outcomes, save_outcome
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 DATA = by_clinic(patients(), statistics=PUBLIC)
 GONE = [trained_id(DATA, 3), held_out_id(DATA, 1)]
@@ -77,7 +77,6 @@ RELOADING = {
     ).train(1),
     "join": join,
     "trial": lambda run: unlearn(run, NEXT, "fine-tune", folder=run.folder),
-    "save": lambda run: save_outcome(unlearn(run, NEXT, "fine-tune"), run.folder),
     "commit": lambda run: commit_outcome(unlearn(run, NEXT, "newton-fisher")),
     "held out": lambda run: forgotten(run, [held_out_id(DATA, 2)]),
     "compare": lambda run: commit_outcome(compare(run, NEXT, "retrain")["retrain"]),
@@ -141,7 +140,6 @@ def test_objects_with_the_erased_models_write_only_elsewhere(first, tmp_path):
             outcome.as_run(), ForgetRequest.whole_peer(0), "retrain", folder=folder
         ),
         lambda: commit_outcome(outcome),
-        lambda: save_outcome(outcome, folder),
         lambda: save_influence(first, trace),
         lambda: outcome.export(folder / "models.safetensors"),
         lambda: write_report(first, folder / "report.html"),

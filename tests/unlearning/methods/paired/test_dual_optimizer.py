@@ -1,4 +1,3 @@
-import copy
 import itertools
 
 import numpy as np
@@ -35,9 +34,8 @@ def walk(dual, p, gradients=GRADIENTS):
     """Take the steps; the parameters after each."""
     path = []
     for who, gradient in gradients:
-        dual.zero_grad()
         p.grad = torch.tensor(gradient, dtype=p.dtype)
-        (dual.forget_step if who == "forget" else dual.retain_step)()
+        getattr(dual, who).step()
         path.append(p.detach().clone())
     return torch.stack(path)
 
@@ -153,57 +151,22 @@ def test_sharing_no_moment_is_two_of_torch_bit_for_bit(retain, dtype):
 @pytest.mark.parametrize("own_m", [False, True])
 @pytest.mark.parametrize("own_v", [False, True])
 @pytest.mark.parametrize("state_dtype", ["params", "bfloat16"])
-def test_a_state_goes_on_where_it_was_taken(own_m, own_v, state_dtype):
-    def made(p, draws):
-        return DecoupledAdam(
-            [p],
-            ADAM,
-            ADAMW,
-            decouple_m=own_m,
-            decouple_v=own_v,
-            state_dtype=state_dtype,
-            generator=torch.Generator().manual_seed(draws),
-        )
-
-    a = leaf(torch.float32)
-    first = made(a, 1)
-    walk(first, a)
-    state = copy.deepcopy(first.state_dict())
-    b = a.detach().clone().requires_grad_()
-    second = made(b, 2)
-    second.load_state_dict(state)
-    # The rounding's draws are the caller's: let both have the same from here.
-    for dual in (first, second):
-        for half in (dual.forget, dual.retain):
-            half._generator = torch.Generator().manual_seed(3)
-    assert torch.equal(walk(first, a), walk(second, b))
-    assert second.optimizer_floats == (2 + own_m + own_v) * 2
-    (kept,) = second.forget.state.values()
+def test_the_moments_have_the_stated_type_and_number(own_m, own_v, state_dtype):
+    p = leaf(torch.float32)
+    dual = DecoupledAdam(
+        [p],
+        ADAM,
+        ADAMW,
+        decouple_m=own_m,
+        decouple_v=own_v,
+        state_dtype=state_dtype,
+        generator=torch.Generator().manual_seed(1),
+    )
+    walk(dual, p)
+    assert dual.optimizer_floats == (2 + own_m + own_v) * 2
+    (kept,) = dual.forget.state.values()
     kind = torch.float32 if state_dtype == "params" else torch.bfloat16
     assert kept["m"].dtype == kept["v"].dtype == kind
-
-
-def test_a_state_goes_on_with_its_schedules():
-    def made(p):
-        forget, retain = ADAM.build(p), SGD.build(p)
-        schedule = torch.optim.lr_scheduler.CosineAnnealingLR
-        return DualOptimizer(
-            [p],
-            forget,
-            retain,
-            forget_scheduler=schedule(forget, 4),
-            retain_scheduler=schedule(retain, 8),
-        )
-
-    a = leaf()
-    first = made(a)
-    walk(first, a)
-    b = a.detach().clone().requires_grad_()
-    second = made(b)
-    second.load_state_dict(copy.deepcopy(first.state_dict()))
-    assert torch.equal(walk(first, a), walk(second, b))
-    assert first.forget.param_groups[0]["lr"] == pytest.approx(0, abs=1e-12)
-    assert first.retain.param_groups[0]["lr"] == pytest.approx(0.05)
 
 
 @pytest.mark.parametrize(
@@ -219,14 +182,11 @@ def test_the_memory_of_two_optimizers_is_theirs_together(forget, retain, floats)
 
 def test_parts_that_do_not_belong_together_are_refused():
     p, q = leaf(), leaf()
-    adam_p, sgd_p, sgd_q = ADAM.build(p), SGD.build(p), SGD.build(q)
+    adam_p, sgd_q = ADAM.build(p), SGD.build(q)
     with pytest.raises(InvalidArgumentError, match="retain: must hold the 1 tensors"):
         DualOptimizer([p], adam_p, sgd_q)
     with pytest.raises(InvalidArgumentError, match="got the same object"):
         DualOptimizer([p], adam_p, adam_p)
-    schedule = torch.optim.lr_scheduler.ConstantLR(sgd_p)
-    with pytest.raises(InvalidArgumentError, match=r"forget_scheduler: .* another SGD"):
-        DualOptimizer([p], adam_p, sgd_p, forget_scheduler=schedule)
     with pytest.raises(InvalidHyperparameterError, match=r"retain_optimizer: .*'sgd'"):
         DecoupledAdam([p], ADAM, SGD)
     other = LocalOptimizer(kind="adam", betas=(0.8, 0.999))
@@ -267,7 +227,7 @@ def test_a_second_moment_in_bfloat16_does_not_stall():
     nearest = torch.tensor(0.0, dtype=torch.bfloat16)
     for _ in range(3000):
         p.grad = torch.ones(400)
-        dual.forget_step()
+        dual.forget.step()
         nearest = (0.999 * nearest.float() + 0.001).bfloat16()
     exact = 1 - 0.999**3000
     assert dual.forget.state[p]["v"].float().mean() == pytest.approx(exact, rel=0.02)
