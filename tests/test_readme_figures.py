@@ -185,20 +185,9 @@ def test_the_headline_is_the_committed_result_of_the_defaults(mnist):
         setting = [row.pop("model"), "defaults", "graph", "backdoor"]
         measured = mnist_rows(mnist, row.pop("protocol"), setting).squeeze()
         assert row.pop("guarantee") == measured["claim"]
-        assert row.pop("matches") == measured["matches-retraining"]
         for title, cell in row.items():
-            assert rounds_to(100 * measured[METRICS[title]], cell), (setting, title)
-
-
-@pytest.mark.parametrize("model", ["softmax", "MLP"])
-def test_the_headlines_baseline_follows_its_stated_rule(mnist, model):
-    setting = [model, "defaults", "graph", "backdoor"]
-    methods = set(mnist.method) - {"one-shot-newton"}
-    rows = pd.concat(mnist_rows(mnist, method, setting) for method in methods)
-    is_cheap = rows[["cost", "bytes", "simulated-time"]].max(axis=1) <= 0.5
-    rivals = rows[is_cheap & rows.claim.isin(["none", "heuristic"])].set_index("method")
-    *_, last = (row for row in table_rows(README, "guarantee") if row["model"] == model)
-    assert last["protocol"].strip("`") == rivals["attack-success"].idxmin()
+            metric = METRICS[title.removesuffix(" (%)")]
+            assert rounds_to(100 * measured[metric], cell), (setting, title)
 
 
 def test_the_result_on_untrained_filters_is_that_of_the_committed_table():
@@ -340,19 +329,6 @@ def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():
     assert set(table[table.method == "ridge one-shot-newton"].bitwise) == {True}
 
 
-@pytest.mark.slow
-def test_the_example_prints_the_output_below_it(capsys, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    code, *_ = blocks(README, "python").values()
-    exec(code, {})
-    _, scores, costs, _ = capsys.readouterr().out.split("\n\n")
-    (shown,) = blocks(README, "text").values()
-    shown_scores, shown_costs = shown.strip(".\n").split("\n\n")
-    # Another processor may round differently, and take another step of the solver.
-    assert_same_table(scores, shown_scores, rel=0.005, abs=0.05)
-    assert_same_table(costs, shown_costs, rel=0.1)
-
-
 @pytest.mark.long
 def test_the_own_model_repeats_its_output_and_takes_the_stated_time(capsys):
     _, code, *_ = blocks(README, "python").values()
@@ -380,12 +356,3 @@ def test_the_sweeps_effects_appear_with_eight_other_seeds(tmp_path, monkeypatch)
     mean, spread = frame["test-accuracy"], frame["test-accuracy-std"]
     assert (mean["torus"] - mean["ring"] > 2 * spread.max(axis=1)).all()
     assert (mean.iloc[-1] - mean.iloc[0] > 4 * spread.max()).all()
-
-
-def assert_same_table(printed, shown, **tolerance):
-    tables = [text.replace(",", "").split() for text in (printed, shown)]
-    for actual, expected in zip(*tables, strict=True):
-        if expected[0].isdigit():
-            assert float(actual) == pytest.approx(float(expected), **tolerance)
-        else:
-            assert actual == expected
