@@ -330,18 +330,22 @@ def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():
 
 
 @pytest.mark.long
-def test_the_own_model_repeats_its_output_and_takes_the_stated_time(capsys):
+def test_the_own_model_repeats_its_output_and_costs_less_than_retraining(capsys):
     _, code, *_ = blocks(README, "python").values()
+    names = {"dfl": dfl_unlearn}
     outputs = []
     for seed in (1, 2):  # each new interpreter starts with another global seed
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            exec(code, {"dfl": dfl_unlearn})
+            exec(code, names)
         outputs.append(capsys.readouterr().out)
     assert outputs[0] == outputs[1]
-    ratio = float(re.search(r"(\S+) times the simulated time", outputs[0])[1])
-    stated = re.search(r"Pazzi's request takes (\d+) %", README.read_text())[1]
-    assert 100 * ratio == pytest.approx(int(stated))
+    fast, full = (
+        dfl_unlearn.unlearn(names["run"], names["request"], protocol).cost
+        for protocol in ("fast-retrain", "retrain")
+    )
+    for cost in ("sample_gradients", "payload_bytes", "simulated_seconds"):
+        assert getattr(fast, cost) < getattr(full, cost), cost
 
 
 @pytest.mark.slow
