@@ -98,6 +98,18 @@ class NewtonFisher(NewtonFields, SupportAttributes):
     networks the result is ``heuristic`` and its privacy parameters are only nominal.
     ``docs/newton.md`` describes the defaults and their cost.
 
+    L-BFGS is preconditioned with Kronecker factors of the Hessian, except for
+    linearized networks. Subsampled Newton steps allow at most 1,024 outputs, and return
+    to L-BFGS if they stall. They can count twice its gradients for a model with one
+    output, or on inputs with extreme outliers, such as rare standardized pixels.
+
+    A neural network takes at most 100 Fisher steps (five epochs on large datasets), or
+    a third of the gradients of ``retrain``, but it may always use 2,000 gradients. The
+    outcome has a note if the retain loss does not recover.
+
+    With ``curvature="local"`` under a view scope, ``residual_cap`` must cover about
+    half of the correction, so the noise overwhelms the model beyond a few samples.
+
     Example:
         >>> from dfl_unlearn import ForgetRequest, NewtonFisher, PeerData
         >>> from dfl_unlearn import simulate, unlearn
@@ -152,6 +164,15 @@ class NewtonFisher(NewtonFields, SupportAttributes):
     @classmethod
     def preset(cls, name: str) -> "NewtonFisher":
         """Return a named set of hyperparameters.
+
+        Files and the command line state a preset's options. Those of ``own-models`` are
+        ``scope=release noise_placement=broadcast_correction influence_weights=uniform
+        dissemination=flood recovery_rounds=0 align_to=5e-4``.
+
+        A step of ``wu2026`` counts one pass over the retain set for the diagonal, and
+        the gradients of the samples whose weight changes: the owners' samples, or all
+        if a whole peer is forgotten or peers are weighted by size. The simulator takes
+        four passes to trace the gradient norm, which only the wall time includes.
 
         Args:
             name: ``rigorous`` gives the defaults. ``wu2026`` gives the protocol of the
