@@ -91,8 +91,37 @@ class RrDu(RrDuFields, SupportAttributes):
     initial model is projected onto a public ball. For strongly convex models (linear or
     linearized, l2 > 0) with a recorded training residual, a ``residual_cap`` may need
     less noise. At epsilon 1 the initial model is mostly noise, and the walk relearns
-    from the retain set. Where the default walk cannot cover the network, the token
-    takes laps over all peers instead.
+    from the retain set, with a tenth of training's gradients, or up to a third after
+    short training.
+
+    The token takes laps over all peers instead if the default walk:
+
+    - misses a peer that laps reach, as on a star of 100;
+    - visits a peer at less than a tenth of the mean rate, which ``max_visit_weight``
+      cannot offset, as on a ring of 50; or
+    - needs more than 6,000 hops, and more than its share of gradients at four batches
+      per hop, as for 500 peers after 20 rounds.
+
+    A lap visits the peers in a random depth-first order, along shortest paths whose
+    edges each count as a message. On convex models, laps aim at a twentieth of
+    training's gradients, or at three passes over the data. Setting ``hops``,
+    ``local_batches``, another option of the route, custom steps or a ``residual_cap``
+    keeps the random walk.
+
+    Clipping and noise use float64. The default steps, which are post-processing, use
+    training's dtype and device. Other steps stay in float64, as do linearized networks,
+    ``sgc`` and ridge classifiers. Messages count the token's precision.
+
+    The status is ``certified``, with these exceptions:
+
+    - Class weights make it conditional unless ``saw`` states their origin, and
+      ``heuristic`` with ``saw="these_data"``.
+    - Class weights, a summed loss, dropout and batch normalization (whose running
+      statistics start afresh) make it ``heuristic`` if combined with
+      ``alignment="lightweight"`` or a ``residual_cap``.
+    - A ``residual_cap`` is ``heuristic`` for a neural network. For a strongly convex
+      model, a request that does not meet it is rejected; see also ``delta0``.
+    - ``noise_enters="step"`` and ``calibration="lamri_view"`` are ``heuristic``.
 
     Example:
         >>> from dfl_unlearn import ForgetRequest, PeerData, RrDu, simulate, unlearn
@@ -127,8 +156,8 @@ class RrDu(RrDuFields, SupportAttributes):
 
         Args:
             name: ``rigorous`` (the defaults), or ``lamri2026``: the source's 100 hops,
-                optimizer, clipping and radius for MNIST, and its noise with kappa = 1,
-                added after the optimizer step. The result is heuristic.
+                Adam at 0.005, clipping at 0.5 and radius 10.82 for MNIST, and its noise
+                with kappa = 1, added after the optimizer step. The result is heuristic.
 
         Returns:
             The protocol.
