@@ -110,6 +110,27 @@ _UNKNOWN = (
 class R2d(R2dHyperparameters):
     """Rewind-to-delete: repeat the last steps on the retain set and add noise.
 
+    On a neural network the constants of the bound are estimated, so the result is
+    ``heuristic``. The exception is ``huber-network``, a binary classifier whose one
+    hidden layer learns no features (``docs/derivations.md`` D30).
+
+    A model that was trained elsewhere needs only its final weights, its samples and
+    its training recipe, as in the second example. The result is that of the same model
+    trained here, within 1e-6.
+
+    - The recipe cannot be verified, and a wrong one gives a wrong model without an
+      error. A certificate is conditional on it, and on initial parameters that do not
+      depend on the forget set and have a root mean square of at most 1.
+    - It must be full-batch gradient descent on one model, optionally with weight decay.
+      A learning-rate schedule makes a certificate ``heuristic``. Momentum, other
+      optimizers, clipping, noise, augmentation, dropout and further training after the
+      import are rejected.
+    - Every undone step amplifies rounding, so train in float64, and state the dtype
+      that training used. If the error may exceed ``start_error``, the request is
+      rejected; rewind fewer steps then.
+    - The learning rate must be below 1/L, and later requests can rewind no further than
+      the first one did.
+
     Attributes:
         rewind: Fraction K/T of training to repeat, in [0, 1]; 1 is exact retraining
             without noise.
@@ -142,6 +163,25 @@ class R2d(R2dHyperparameters):
         >>> from dfl_unlearn import AtPeer, R2d
         >>> AtPeer(method=R2d(rewind=0.5), reentry="rewind_network").label
         'at-peer.r2d.rewind_network'
+
+        >>> import dfl_unlearn as dfl
+        >>> from torch import nn, optim
+        >>> data = dfl.PeerData.load("digits", peers=1)
+        >>> x, y = data.local(0).inputs.double(), data.local(0).labels
+        >>> net = nn.Sequential(nn.Flatten(), nn.Linear(64, 10)).double()
+        >>> sgd = optim.SGD(net.parameters(), lr=0.01)
+        >>> for _ in range(20):
+        ...     sgd.zero_grad()
+        ...     nn.functional.cross_entropy(net(x), y).backward()
+        ...     _ = sgd.step()
+        >>> steps = dfl.LocalSteps(batch_size=None, learning_rate=0.01)
+        >>> recipe = dfl.SimulationConfig(rounds=20, dtype="float64", local=steps)
+        >>> states = [net.state_dict()]
+        >>> run = dfl.TrainedRun.from_states("single", data, net, states, recipe)
+        >>> method = R2d(steps=5, start="proximal", epsilon=None)
+        >>> request = dfl.ForgetRequest.samples(0, indices=range(15))
+        >>> dfl.unlearn(run, request, AtPeer(method=method)).status
+        'complete'
     """
 
     claim: ClassVar[Literal["certified"]] = "certified"
