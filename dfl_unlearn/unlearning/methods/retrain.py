@@ -58,7 +58,8 @@ class Retrain:
             random streams. Uncoupled, the distance to the retrained model is mostly
             that between two seeds.
         seed_offset: Selects other random streams if not coupled, >= 1.
-        recipe: The training recipe; None repeats the recorded training.
+        recipe: The training recipe; None repeats the recorded training. The
+            certificate's reference is training on the retain set by that recipe.
     """
 
     coupled: bool = True

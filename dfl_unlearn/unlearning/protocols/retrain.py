@@ -41,6 +41,12 @@ class Retrain(SupportAttributes):
     recur. The data of peers that have left is excluded. A table's statistics are
     computed again if forgotten rows, even held-out ones, contributed to them.
 
+    With mini-batches, dropout, augmentation, asynchronous training or
+    ``normalization="fixed"``, the certificate's reference reuses the first run's
+    batches. If not ``coupled``, and in a private run, it has new batches that leave the
+    forgotten positions empty. Forgotten samples never reach the module: a retained
+    sample with weight 0 takes their place.
+
     Attributes:
         coupled: Whether all randomness (initial parameters, batch order) is reused, so
             that only the data differs. A private run reuses none in either case: an
