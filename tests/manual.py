@@ -31,7 +31,8 @@ for line, code in json.load(sys.stdin).items():
     except BaseException:
         error = traceback.format_exc()
     answers[line] = printed.getvalue(), error
-json.dump(answers, open("answers.json", "w"))
+with open("answers.json", "w") as file:
+    json.dump(answers, file)
 """
 OMITTED = "..."
 NUMBER = re.compile(r"(\d+(?:,\d{3})*(?:\.\d+)?)")
