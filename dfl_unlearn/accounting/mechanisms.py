@@ -4,15 +4,15 @@ A mechanism describes a noisy release; ``rdp`` and ``gaussian`` compute its priv
 cost. Costs under different relations cannot be added, so every mechanism names its
 relation:
 
-==============  ==================================================  =================
-relation        neighbours                                          sensitivity of a
-                                                                    sum of samples
-                                                                    clipped to C
-==============  ==================================================  =================
-``unlearn``     D with S unlearned; a run that never had S          the bound Delta(S)
-``add_remove``  one sample, or one peer's data, added or removed    C
-``replace_one`` one sample replaced                                 2 C
-==============  ==================================================  =================
+===============  ==================================================  =================
+relation         neighbours                                          sensitivity of a
+                                                                     sum of samples
+                                                                     clipped to C
+===============  ==================================================  =================
+``unlearn``      D with S unlearned; a run that never had S          the bound Delta(S)
+``add_remove``   one sample, or one peer's data, added or removed    C
+``replace_one``  one sample replaced                                 2 C
+===============  ==================================================  =================
 """
 
 import math

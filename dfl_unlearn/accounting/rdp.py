@@ -4,6 +4,18 @@ A curve holds upper bounds :math:`\varepsilon(\alpha)` on the Rényi divergence 
 :math:`\alpha` between the outputs on neighbouring datasets. Curves add under
 composition. All results are rounded up by a few units in the last place.
 
+Example:
+    The epsilon of 1,000 steps of DP-SGD, and of twice as many:
+
+    >>> from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
+    >>> from dfl_unlearn.accounting.rdp import rdp_curve_of
+    >>> training = SampledGaussianMechanism(rate=0.01, noise_multiplier=1.1, steps=1000)
+    >>> curve = rdp_curve_of(training)
+    >>> round(curve.to_epsilon(delta=1e-5).epsilon, 2)
+    1.71
+    >>> round((curve + curve).to_epsilon(delta=1e-5).epsilon, 2)
+    2.38
+
 References:
     Mironov (2017) [partial], Rényi differential privacy (the weak triangle inequality).
     Bun and Steinke (2016), Concentrated differential privacy, proposition 1.9 (groups).

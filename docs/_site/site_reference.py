@@ -3,7 +3,6 @@
 import inspect
 import re
 import textwrap
-from importlib import import_module
 from pathlib import Path
 
 import dfl_unlearn
@@ -14,6 +13,9 @@ MODULES = {
     "data": ("data.batch",),
     "models": (),
     "accounting": (
+        "accounting.rdp",
+        "accounting.mechanisms",
+        "accounting.calibrate",
         "accounting.bounds.deletion_capacity",
         "accounting.bounds.rewind_sensitivity",
     ),
@@ -38,7 +40,14 @@ MODULES = {
         "graph.verify",
         "graph.pyg",
     ),
-    "language": ("language.models", "language.forget", "language.tiny"),
+    "language": (
+        "language.models",
+        "language.texts",
+        "language.text_files",
+        "language.forget",
+        "language.multimodal.loading",
+        "language.tiny",
+    ),
     "rng": (),
     "errors": ("errors",),
 }
@@ -65,7 +74,8 @@ def write_reference(folder: Path) -> None:
 
 
 def _package_page(package: str) -> str:
-    text = _first_line(import_module(f"dfl_unlearn.{package}")) + "\n\n"
+    is_listed = package in MODULES[package]  # its docstring then follows below
+    text = "" if is_listed else f".. automodule:: dfl_unlearn.{package}\n\n"
     names = [
         n for n, home in dfl_unlearn._HOMES.items() if home.split(".")[1] == package
     ]
