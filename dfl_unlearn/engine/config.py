@@ -89,7 +89,10 @@ class LocalSteps:
         clip_norm: Bound on the L2 norm of every per-sample gradient (data term).
         optimizer: ``sgd``, or another optimizer of ``torch.optim`` by name or class,
             e.g. ``adam`` or ``adamw``; ``nesterov`` is SGD with Nesterov momentum. The
-            optimizer state stays local to the peer.
+            optimizer state stays local to the peer. ``adafactor``, ``lbfgs``, ``muon``
+            and ``sparseadam`` are slower, because they run one peer at a time. ``muon``
+            uses AdamW for parameters that are not matrices. ``lbfgs`` has no line
+            search and resets its memory every round, so give it several ``steps``.
         optimizer_options: Optimizer arguments, e.g. ``{"betas": (0.9, 0.99)}``.
         warmup: Number of initial rounds over which the learning rate rises linearly.
         lr_steps: Pairs ``(round, factor)``. From that round on, the learning rate is
@@ -99,7 +102,11 @@ class LocalSteps:
         crop_padding: Random crops: in every step, each image is padded by this many
             zeros on all sides and cropped to its size at a random position.
         flip: Whether to mirror each image horizontally with probability 1/2 in every
-            step. Like crops, flips follow from the seed and apply only in local steps.
+            step. Like crops, flips follow from the seed and apply only in local steps,
+            including those of recovery rounds. Newton steps and their certificates
+            refer to the minimizer on the unaugmented images. Bounds that need the
+            objective's own gradients (rewinding, ``langevin``, ``fine-tune`` with an
+            epsilon) are refused or become heuristic.
         reset_optimizer: Whether every round starts with a new optimizer, as in most
             FedAvg code. By default a peer keeps its momentum or Adam's moments.
         known: Whether these settings describe the steps completely. False in subclasses
@@ -185,6 +192,10 @@ class LocalSteps:
 
     def scheduled(self, schedule: Schedule, rounds: int) -> "LocalSteps":
         """Return a copy with a custom learning-rate schedule as ``lr_steps``.
+
+        Only a scheduler's learning rates are used, and all parameter groups must have
+        the same rate. A scheduler that also changes momentum or weight decay causes a
+        warning, so give ``OneCycleLR`` and ``CyclicLR`` ``cycle_momentum=False``.
 
         Args:
             schedule: A function from the round (from 0) to a factor on
@@ -279,7 +290,12 @@ class SimulationConfig:
         peer_weighting: ``uniform`` gives every peer's mean loss the same weight;
             ``size`` weights it by the peer's number of samples, as if the data were
             pooled. ``updates`` applies that weight to the peer's local update instead
-            of to each gradient, as FedAvg does.
+            of to each gradient, as FedAvg does. In gossip, each peer then scales its
+            update so that the mean model moves as in FedAvg; running statistics are
+            weighted only by a server or a complete graph. With ``uniform`` and neither
+            client sampling nor ``local_layers``, a peer without samples stays in the
+            mean and the others scale their gradients to compensate, which equals FedAvg
+            only for one step of SGD.
         schedule: Time-varying topology; None uses the fixed topology. A function of the
             round is converted by ``ListedNetworks.of(function, rounds)``.
         faults: Simulated network faults and Byzantine peers; none by default.
@@ -293,12 +309,22 @@ class SimulationConfig:
             not cover such a run; see docs/kernels.md.
         device: Device of the peers' parameters: ``cpu``, ``cuda`` or ``cuda:<k>``. All
             use the same batches, and results agree up to floating-point precision,
-            except that torch's dropout layers draw other masks on a GPU.
+            except that torch's dropout layers draw other masks on a GPU. On a GPU, TF32
+            and the memory-efficient attention kernel are off, and torch's deterministic
+            mode is on; if torch warns of an operation without a deterministic kernel,
+            digests may vary. Language models, dropout, layer-wise optimizers and
+            recurrent layers (without cuDNN) run one peer at a time. Callbacks receive
+            rounds in groups, because the host waits for the device only in each step of
+            Adafactor and each round after a forget request.
         block_peers: Peers per unit of work; part of the run's identity.
         chunk_peers: Peers trained together in cache; ``auto`` is 16, on a GPU 1024.
         threads: Number of CPU threads in training, unlearning and evaluation; affects
             the last bits of results. The ``compiled`` kernel divides the peers among
-            them, which affects no parameter. See docs/running.md.
+            them, 16 at a time, which affects no parameter. ``loop`` and
+            ``channels-last`` divide each large product or convolution, and ``stacked``
+            gains nothing on a small model. The number is part of the run's digest, and
+            can change the kernel: ``auto`` needs a peer per thread for ``compiled``,
+            and one thread for ``recurrent`` and ``attention``. See docs/running.md.
         kernel: Implementation of the local steps. ``auto`` chooses by the model and the
             size of a round, never by timing. ``compiled`` is the fastest for most MLPs
             and CNNs, and needs a C compiler. For ``stacked``, ``convolutional``,
@@ -311,8 +337,13 @@ class SimulationConfig:
             evenly spaced by label, or ``all``. With None, the last round uses all test
             samples and earlier rounds a small fixed subset, ``run.curve_test_set``.
             Above 20 million predictions (peers times samples) the last round uses a
-            subset too; see docs/scale.md. It affects neither the parameters of a round
-            nor the metrics of a forget request.
+            subset too, of at least 1,000 samples. Above 2,000 peers, accuracy is
+            instead estimated from 128 samples, and corrected by 24 random peers that
+            classify up to 10,000. The curve's subset has an eighth as many samples as a
+            peer trains on between two evaluations, and at least 128. It is not used
+            with ``patience`` or for a test set of up to 500 samples. See
+            docs/running.md. This setting affects neither the parameters of a round nor
+            the metrics of a forget request.
         privacy_budget: Limits enforced by the privacy ledger.
         clock: Speeds of the peers and their connections, for simulated time. It affects
             parameters only with event-driven trainers, whose events it orders.
@@ -534,7 +565,8 @@ class ExecutionConfig:
         progress: Whether to show the progress of work that takes over two seconds.
             Functions that are given no ``ExecutionConfig`` show it.
         allow_large: Whether to start even if the estimated memory exceeds 80 % of the
-            available memory.
+            available memory. For a protocol, the estimate counts its copies of the
+            models, but not a solver's own vectors.
 
     Example:
         >>> from dfl_unlearn import ExecutionConfig, PeerData, SimulationConfig

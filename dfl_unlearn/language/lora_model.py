@@ -43,6 +43,25 @@ class LoraModel(LanguageModel):
     Hu et al. (2021), *LoRA*; the layers are peft's. Every adapted layer W becomes
     ``W + (alpha / rank) B A``. B starts at 0, so that a fresh adapter changes nothing.
 
+    If the network has a LoRA adapter of peft, fresh or trained, the vector holds the
+    parameters that require gradients: the factors of the active adapters, ``bias``,
+    ``modules_to_save``, ``trainable_token_indices`` and whatever you have unfrozen. A
+    frozen adapter is trained as with ``is_trainable=True``. Some adapters are
+    restricted:
+
+    * DoRA, AdaLoRA, MiCA and factors on embeddings need ``aggregation="factor"``.
+    * ``target_parameters`` and convolutions need ``factor`` or ``freeze_a``.
+    * Other variants of LoRA, and several active adapters, cannot use ``residual``.
+    * ``lora_dropout``, and AdaLoRA's regularizer and rank budget, have no effect and
+      cause a warning.
+    * IA3, LoHa and other kinds stay frozen under a new adapter, with a warning;
+      ``LanguageModel`` trains them.
+    * aLoRA cannot be merged; save it with ``model.network(params).save_pretrained``.
+    * Prompt tuning, prefix tuning and a merged or disabled adapter are refused.
+
+    A refusal names the part. It comes when the model is first used, so that the same
+    program can open a run of an earlier version.
+
     Attributes:
         rank: r of A ``(r, in)`` and B ``(out, r)``.
         scale: alpha / rank.

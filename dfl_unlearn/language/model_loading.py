@@ -83,6 +83,8 @@ def load_network(spec: ModelSpec | str | Path) -> tuple[nn.Module, Encoder]:
 
     Weights are read only from safetensors, and no code from the model is run.
 
+    If an adapter's ``revision`` cannot be loaded, the main branch is, with a warning.
+
     Raises:
         MissingDataError: If the folder does not exist.
         DependencyError: If transformers is not installed.

@@ -168,6 +168,13 @@ PLAIN = PromptTemplate()
 class Encoder:
     """Tokenizes and batches texts.
 
+    Training, generation and a saved model use the same prompt. With a chat template,
+    this is the template's prompt for generation, followed in training by what a
+    finished turn has after its question. That also holds if the template frames an
+    answered question differently, as Mistral's does with a system message. A template
+    that leaves out the question is refused. A template's date is always 1 January 2025,
+    and no think block is left open. Greedy answers ignore the checkpoint's penalties.
+
     Attributes:
         tokenizer: A tokenizer of transformers, with eos.
         template: The prompt template.

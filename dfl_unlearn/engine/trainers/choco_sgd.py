@@ -49,6 +49,22 @@ from dfl_unlearn.topology.graph import Topology
 class ChocoSgd:
     """CHOCO-SGD: sparsified or quantized messages with error feedback.
 
+    For P parameters, a message of ``top-k`` holds k values and their indices or a bit
+    mask, whichever is shorter. ``random-k`` sends k values and a 16-byte seed, ``qsgd``
+    P times ``bits`` bits and the norm, and ``sign`` P bits and a scale. Each message
+    also has a 96-byte header, and no entropy coding is assumed. ``qsgd`` and ``sign``
+    use one scale for the whole model, so large models need more bits or converge
+    slowly.
+
+    A missed message would leave a neighbour's copy of a model permanently wrong, and
+    retransmission is not simulated. Message loss, delays, churn, crashes and
+    time-varying topologies are therefore rejected, as are directed topologies, a server
+    and ``local_layers``. Stragglers, duplicates and reordering are supported.
+
+    Exact influence needs ``random-k``, which is linear. ``top-k`` makes discrete
+    choices; once one differs, the two runs of the mode ``leave_out`` diverge by more
+    than the direct influence. The mode ``mixing_power`` ignores compression.
+
     Attributes:
         compression: ``top-k`` sends the largest entries, ``random-k`` random entries,
             ``qsgd`` all entries with stochastic rounding, and ``sign`` their signs.
@@ -56,7 +72,8 @@ class ChocoSgd:
             rounded to a number of entries, at least one.
         bits: Bits per entry for ``qsgd``, including the sign; 2 to 16.
         consensus_rate: Consensus step size gamma, in (0, 1]. None uses a conservative
-            value for the compression; a larger one may be faster, or diverge.
+            value for the compression, found empirically. Raise it if peers agree too
+            slowly, and lower it if ``run.history.consensus`` grows.
 
     Example:
         >>> from dfl_unlearn import ChocoSgd

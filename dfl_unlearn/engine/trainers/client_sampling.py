@@ -44,6 +44,11 @@ class ClientSampling(StatelessTrainer):
     still gossip. The others take no steps, keep their optimizer state and report the
     loss NaN.
 
+    The weights sum to 1 over the sampled peers that have samples. The other peers cost
+    no computation, unless they share a chunk with a sampled peer in the kernel ``vmap``
+    or a batched GPU kernel. Retraining repeats the draws and stays exact. Guarantees
+    that analyse the training rounds are rejected or become ``heuristic``.
+
     Attributes:
         fraction: Fraction of the peers per round, in (0, 1]; rounded to a number of
             peers, at least one.

@@ -46,6 +46,17 @@ _FEW = 24  # up to this many rows, a sorting network beats sorting each column
 class RobustGossip(StatelessTrainer):
     """Byzantine-robust D-SGD: median, trimmed mean, Krum, clipping or BALANCE.
 
+    With n models and f Byzantine neighbours, ``median`` and ``trimmed-mean`` need n >
+    2f, and ``krum`` and ``multi-krum`` n > 2f + 2. ``clipped`` needs more than f
+    messages or a ``radius``, and ``balance`` (arXiv 2406.10416) honest models within
+    ``tolerance``. A peer with too few messages still applies the rule, but may be
+    unprotected.
+
+    Interpret influence with care. A zero of the mode ``leave_out`` may mean that a
+    median discarded the peer's model. Once a choice of Krum differs, the two runs
+    diverge by more than the direct influence. The mode ``mixing_power`` ignores the
+    rule.
+
     Attributes:
         rule: The rule by which a peer aggregates n models, including its own.
             ``median`` and ``trimmed-mean`` are coordinate-wise. ``krum`` selects the

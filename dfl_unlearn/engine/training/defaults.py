@@ -61,14 +61,26 @@ def converging(
     closed form, in one round. A linear classifier on a standardized table with a peer
     column weights the peers by size, and so matches training on the pooled rows.
 
+    The learning rate of a linear model also depends on ``l2``. Momentum is 0.9, with
+    the rate 0.05, or for a linearized network a rate set by its Jacobian bound. Adam
+    has the rate 0.005. The last stage of the decay is 3 % of the initial rate. A round
+    has two local steps (one for ``head``) on batches of 32, or up to ten if there are
+    fewer rounds than by default.
+
+    The input bound is the data's ``feature_bound`` or ``norm_bound``; without one,
+    features are assumed to have about unit size. For a linear regression on a
+    standardized table, the rate also depends on the test samples that gave the table
+    its scale.
+
     Args:
         data: The peers' local datasets; their training samples are not read.
         model: The model, as ``simulate`` takes it.
         rounds: Number of gossip rounds; by default 1,000 for linear models and 300 for
             neural networks.
         seed: Seed of all randomness in the run.
-        trainer: Another trainer than the default. A private one gets one plain step
-            per round at a constant rate, and by default 100 rounds.
+        trainer: Another trainer than the default. A private one gets one plain step per
+            round at a constant rate, and by default 100 rounds. The rate of a private
+            classifier is 0.5, divided by ``clip_norm`` if that exceeds 1.
 
     Returns:
         The configuration; modify it with ``dataclasses.replace``.

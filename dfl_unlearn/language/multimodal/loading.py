@@ -29,6 +29,9 @@ def load_visual_network(
     The processor makes each image one tile. In a ``LoraModel``, the vision tower of
     an Idefics3 model keeps its outputs for the last 128 images.
 
+    For LLaVA, the image precedes the whole prompt, including ``USER:``. The processor
+    is saved with the system message in its chat template.
+
     Args:
         spec: A model of type ``llava`` or ``idefics3``, such as SmolVLM-256M-Instruct.
         template: The prompt template; the default means the model's own.

@@ -40,6 +40,12 @@ Account = Literal["none", "simple", "generalized", "randomized"]
 class AsyncGossip(EventTrainer):
     """Asynchronous gossip learning: push or pull, merge on arrival, token accounts.
 
+    A token account (Danner and Jelasity, 2018) makes updates spread faster without
+    sending more messages. A peer earns a token when it wakes and does not send, and
+    spends tokens when a model arrives. Accounts start empty, so the first rounds are
+    silent. A peer that falls more than a period behind merges without training. See
+    also ``EventTrainer``.
+
     Attributes:
         exchange: ``push`` sends the local model, ``pull`` requests the neighbour's, and
             ``push-pull`` does both. A reply holds the model from before the merge.

@@ -165,6 +165,25 @@ class Network(Protocol):
 class EventTrainer(ABC):
     """Base class of asynchronous, event-driven trainers; register in ``trainers``.
 
+    Events depend only on the seed and the settings, never on parameters. Retraining
+    therefore has the same events, and exact influence is available for SGD with or
+    without momentum. Messages do not compete for bandwidth. The learning rate follows
+    the round, and the loss of a peer that did not train in a round is NaN. Checkpoints
+    include the messages in flight, but a forget request drops them. Faults act as
+    follows:
+
+    * Churn: an offline peer does not wake, and messages to it are lost.
+    * Message loss: pairwise averages are atomic, so the mean is preserved. A lost
+      walker restarts after ``FaultPlan.token_timeout`` rounds.
+    * Delay: the message arrives late, and a pairwise average is cancelled.
+    * Straggler: the peer is ``slowdown`` times slower, and nobody waits.
+    * Crash: the peer loses its optimizer state, tokens and unfinished work.
+
+    Training runs in one CPU process. It supports time-varying topologies, and directed
+    ones if no peer has to reply. It does not support a server, ``local_layers``,
+    ``peer_weighting="updates"``, ``reset_optimizer``, forged messages, Flower clients
+    or models with custom averaging.
+
     Attributes:
         period_s: Simulated seconds per round. None uses the time that a median peer of
             ``SimulationConfig.clock`` needs for the mean local steps and one message.

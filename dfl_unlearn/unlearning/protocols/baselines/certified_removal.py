@@ -73,6 +73,10 @@ _NOISE_OVER_L2 = 0.01
 class CertifiedRemoval(HiddenGradient, OneModelBaseline):
     """Newton steps with objective perturbation; gives a conditional certificate.
 
+    The method of Guo et al. (2020) for convex models: it adds a secret random linear
+    term to the objective, and then takes Newton steps. The proof assumes that the
+    remaining gradient is independent of that noise (``docs/derivations.md`` D26).
+
     Attributes:
         epsilon: Privacy loss of the released model, > 0.
         delta: Failure probability of the guarantee, in (0, 1).

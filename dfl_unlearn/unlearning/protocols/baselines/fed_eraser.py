@@ -49,6 +49,11 @@ from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace, log_ra
 class FedEraser(ReplayingBaseline):
     """Retrain without a peer, using calibrated stored updates; no certificate.
 
+    It forgets a whole peer, on any topology, as the first request of a run that
+    ``d-sgd`` or ``client-sampling`` trained on a CPU without faults. The simulator
+    recomputes the stored updates, which adds wall time but no counted gradients.
+    ``cost.record_bytes`` gives the storage that a deployment would need.
+
     Attributes:
         every: Rounds between stored updates, >= 1. The other rounds are skipped, so the
             result makes about 1 / ``every`` of the progress of training.

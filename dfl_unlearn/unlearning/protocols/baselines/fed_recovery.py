@@ -44,6 +44,10 @@ from dfl_unlearn.unlearning.search_space import SearchScale, SearchSpace
 class FedRecovery(ReplayingBaseline):
     """Subtract a peer's stored residuals and continue training; no certificate.
 
+    It has the requirements of ``FedEraser``, and counts its storage likewise. It is
+    unstable, so give it more ``recovery_rounds`` after long training or on non-IID
+    data.
+
     Attributes:
         recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
 

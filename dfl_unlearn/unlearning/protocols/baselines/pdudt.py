@@ -45,6 +45,8 @@ _ROUNDING = 1e-12  # of a row's weights
 class Pdudt(ReplayingBaseline, RecoveringBaseline):
     """Subtract a peer's weighted residuals without messages (PDUDT); no certificate.
 
+    It forgets only a whole peer, and has the requirements of ``FedEraser``.
+
     Attributes:
         recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
             None is a fifth of the rounds of training.
