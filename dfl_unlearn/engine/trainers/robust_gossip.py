@@ -52,10 +52,11 @@ class RobustGossip(StatelessTrainer):
     ``tolerance``. A peer with too few messages still applies the rule, but may be
     unprotected.
 
-    Interpret influence with care. A zero of the mode ``leave_out`` may mean that a
-    median discarded the peer's model. Once a choice of Krum differs, the two runs
-    diverge by more than the direct influence. The mode ``mixing_power`` ignores the
-    rule.
+    The rules are not linear, so ``influence`` uses the mode ``leave_out``, or for large
+    runs ``mixing_power``, which ignores the rule. ``leave_out`` measures one dataset
+    and one seed. A zero may mean that a median discarded the peer's model, or that the
+    effect was below rounding error. Once a choice of Krum differs, its two runs diverge
+    by more than the direct influence.
 
     Attributes:
         rule: The rule by which a peer aggregates n models, including its own.
