@@ -2,7 +2,7 @@
 
 Every file is written atomically; ``results.jsonl`` grows by complete lines, each with a
 checksum. This module handles arrays, JSON and text and knows nothing of runs or
-protocols. See ``docs/run-folder.md`` for the layout and its rules.
+protocols. See ``contributing/formats.md`` for the layout and its rules.
 """
 
 import os

@@ -361,12 +361,12 @@ def test_the_guide_gives_an_unconditional_receipt_on_adult(tmp_path, monkeypatch
     files = (x / "adult.data.gz" for x in search_folders(None, "adult"))
     if (file := next((x.absolute() for x in files if x.is_file()), None)) is None:
         pytest.skip("needs adult/adult.data.gz under DFL_UNLEARN_DATA")
-    guide = (Path(__file__).parents[3] / "docs/unlearning.md").read_text()
-    blocks = dict(re.findall(r"```(py|toml)\n(.*?)```", guide, re.DOTALL))
+    guide = (Path(__file__).parents[3] / "docs/run-folder.md").read_text()
+    blocks = dict(re.findall(r"```(py|toml|sh)\n(.*?)```", guide, re.DOTALL))
     monkeypatch.chdir(tmp_path)
     exec(blocks["py"].replace('"adult.data"', repr(str(file))), {})
     Path("study.toml").write_text(blocks["toml"])
-    for line in re.findall(r"^    dfl-unlearn (.*)", guide, re.MULTILINE):
+    for line in re.findall(r"^dfl-unlearn (.*)", blocks["sh"], re.MULTILINE):
         with pytest.raises(SystemExit) as end:
             main(shlex.split(line))
         assert end.value.code == 0
