@@ -733,7 +733,11 @@ def evaluate(
             seconds.
         optional: Additional metrics, each skipped if it does not apply.
         request: For a run, the request whose forget set the metrics read, such as
-            ``outcome.request`` of one that the run has served.
+            ``outcome.request`` of one that the run has served. It must not concern a
+            graph, and a stored run must still hold its samples: it does not after
+            erasure, after they left the source, or for texts. Samples overwritten in
+            the source are scored as they now are. Costs and comparisons with
+            retraining need an outcome.
 
     Returns:
         One row per metric, model and peer, and one for the network (peer -1). For a

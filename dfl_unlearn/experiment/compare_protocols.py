@@ -93,6 +93,16 @@ class ProtocolComparison(ExportableTable, ResultsView):
 
     ``comparison["rr-du"]`` is that protocol's outcome, with its models and certificate.
 
+    The gap, the attacks and ``rounds-to-recover`` are in the frame, figure and report
+    only if they are named. Above 32 peers, the printed gap must be named too, since it
+    fits an attack per peer. All outputs share one evaluation, which keeps up to 256 MiB
+    of predictions; shadow runs take up to 1 GiB per process.
+
+    An attack's range of chance is retraining's AUC ± ``auc-chance-margin``. It is left
+    out if a record has several rows, or if it excludes nothing. Data without one class
+    per sample get ``mia-loss-auc``. ``rounds-to-recover`` shows ``class kept`` if only
+    the forgotten class makes up the difference from retraining.
+
     Attributes:
         run: The trained run, unchanged.
         outcomes: One per protocol that executed the request, in the order given.
@@ -120,7 +130,13 @@ class ProtocolComparison(ExportableTable, ResultsView):
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """The notes below the table, e.g. that training had not converged."""
+        """The notes below the table, each with a ``kind`` and a ``short`` form.
+
+        ``short`` omits the advice. Training counts as unconverged if test accuracy was
+        still rising, the average model beats the peers, or a protocol beats both the
+        original and the retrained model, each by 1.5 points. If a metric of those two
+        depends on the protocol, as ``u-lira`` can, a note gives its values.
+        """
         return self._comparison_table.notes
 
     def __getitem__(self, name: str) -> Outcome:
