@@ -78,6 +78,20 @@ class BenchmarkResult(BenchmarkTable):
 
     ``BenchmarkResult.of(folder)`` gives the same for any stored sweep.
 
+    It has the notes of a comparison, and judges forgetting by the means that it shows.
+    A note that does not hold for all runs says whose figures it gives, and how many
+    runs have such a note.
+
+    There is no verdict on matching retraining if retraining removes under five points,
+    since doing nothing could pass. An exact result is judged by its accuracy alone. A
+    sweep that forgets a class needs the metric ``test-accuracy-kept`` for a ``yes``.
+
+    Without a request, the method ``training`` has the test score, the named metrics
+    that need no forget set, bytes, simulated time and ε. A random graph's
+    ``spectral-gap`` is the mean over its seeds, and a schedule has none. A note counts
+    the runs in which influence never arrived, or in which the folder's mode of
+    influence was not available.
+
     Example:
         >>> from dfl_unlearn import BenchmarkResult, ForgetRequest, benchmark
         >>> request = ForgetRequest.whole_peer(3)
@@ -146,6 +160,13 @@ def benchmark(
     a column is marked, together with percentages within one point of it. For a backdoor
     or a class, the table then says whether each protocol matches retraining.
 
+    A dictionary with a key such as ``use``, ``kind`` or ``rounds`` is one table. A
+    value without a name is called by its kind and by the settings in which it differs
+    from the others. An omitted setting counts as its default, a fault's settings belong
+    to its kind, and over 60 characters are cut to their ends and a hash. The legends of
+    ``lines`` and ``privacy-utility`` show a protocol's own label. There are at most
+    100,000 cases.
+
     Args:
         topology: The communication graphs, as ``simulate`` takes them. ``single`` is
             one peer with all samples, and with all edges of a GNN's graph.
@@ -154,7 +175,8 @@ def benchmark(
         model: The models, as ``simulate`` takes them. A module starts from its own
             weights for every seed; see ``FlatModel.from_module(start="fresh")``.
         request: The forget requests, each applied to the trained run on its own. The
-            names are ``each-peer`` and ``poisoned``. A peer can be ``hub`` or ``leaf``.
+            names are ``each-peer`` and ``poisoned``. A peer can be ``hub`` or ``leaf``:
+            the first of the largest or smallest degree, unless a peer has that name.
             With None, the table has the scores, costs and ε of training.
         protocols: The protocols and baselines. An unregistered dataclass is registered
             under its name in lower case, e.g. ``my-protocol``.
@@ -175,7 +197,7 @@ def benchmark(
         ray_allow_remote: Permission to use a cluster, as in ``run_sweep``.
         noise_floor: Whether to add the row ``retrain (noise floor)``, a retraining with
             an independent seed. Scores tie if they differ no more than it does from
-            the reference.
+            the reference. A module keeps its initial weights, unless ``start="fresh"``.
         influence: The mode of ``front-time`` and the other metrics of influence. None
             is ``exact`` if every case has closed forms, else ``leave_out``.
 

@@ -95,8 +95,8 @@ class Sweep:
             which draws integers if both ends are. Axes are applied in order.
         mode: ``grid`` (all combinations), ``zip`` (the k-th values together) or
             ``random``.
-        samples: Number of random draws, made with the base's seed. Increasing it keeps
-            the earlier draws. A point that is drawn twice is run once.
+        samples: Number of random draws, made with the base's seed. Increasing it, or
+            adding an axis, keeps the earlier draws. A point drawn twice is run once.
         seeds: Seeds of the replicates; each point is run once per seed.
         name: The sweep's name, which the command line uses for its folder.
         earlier_defaults: Whether protocols have the defaults of version 0.1.0, so that

@@ -101,6 +101,25 @@ def run_sweep(
     simply has no rows. The results depend on neither ``jobs`` nor ``engine``. A case
     is run again if one of its Python objects, or the user's code that it runs, changed.
 
+    Code counts with the globals that it reads, but without comments, libraries and
+    files that it opens. A model counts by what was given (module, loss, graph, texts,
+    stated weights) or by the zoo's arguments, not by weights that the package draws. An
+    untrained module with new random weights resumes with the folder's first ones.
+    Values computed beforehand, such as features, count bit for bit. Data must not
+    change during a call. A case fails before training if no protocol supports it.
+
+    Cases with the same request also share the retrained models, the metrics of the
+    original and retrained models, and fitted attacks; each has its own ledger. Training
+    with custom components or files is shared only within one call, and never if it is
+    private. Shared tensors are read-only hard links: any case can be moved or deleted,
+    but delete one before restoring it from a copy, or all of them change.
+
+    Cases of ``newton-fisher`` that differ only in ``epsilon``, ``delta``,
+    ``calibration`` or ``recovery_rounds`` share the noise-free correction, and each
+    reports its cost. They do not with secure noise, with ``target="dsgd_fixed_point"``,
+    or if the requester corrects alone. A commit deletes it, unless it keeps
+    checkpoints.
+
     Args:
         sweep: The sweep.
         folder: Its folder, e.g. ``runs/topology``; created if missing.
@@ -116,7 +135,8 @@ def run_sweep(
         max_graph_mb: Size limit of a graph file in MB; None means 256.
         share: Whether a case reuses an identical training, retraining or noise-free
             correction from another case, of this sweep or a sibling one. The results
-            are the same; without it every case measures its own times.
+            are the same; without it every case measures its own times. Turn it off
+            (``--no-share``) if your code uses unseeded randomness.
         ray_address: ``host:port`` of the head of a Ray cluster on which the cases run.
             Its nodes need neither the folder nor the data nor the user's modules.
         ray_allow_remote: Permission to send code and data to a cluster; it implies

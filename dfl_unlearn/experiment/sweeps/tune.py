@@ -113,6 +113,18 @@ def tune(
     With the gap, neither is one that another beats by over a point of accuracy while
     forgetting as well; of the gaps within half a point of the best, the cheapest wins.
 
+    That rule on accuracy applies to a backdoor, a class or exact trials; forgetting as
+    well means at most two points further from retraining. The held-out samples are
+    spread over the classes, and exclude poisoned ones and those that a request lists. A
+    protocol that takes full gradients can therefore cost a quarter more in the
+    benchmark. For a backdoor on frozen features, ``attack-success`` cannot be measured.
+
+    A space names nested fields with dots, as in ``{"salun": {"method.ratio": [0.2]}}``,
+    and a range with integer ends gives integers. A single-model method varies its
+    strength from a quarter to four times its value, its steps from half to twice, and
+    the rounds that follow; every second trial has a ``target_forget_accuracy``. ``r2d``
+    varies the rewound rounds. Exact protocols on a ``ridge-head`` have no space.
+
     Args:
         topology: As in ``benchmark``.
         data: As in ``benchmark``.

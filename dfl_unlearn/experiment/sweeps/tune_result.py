@@ -53,6 +53,13 @@ class TuneResult:
 
     Its scores chose the settings, so they are too good; report the benchmark's.
 
+    A protocol in ``best`` stores the seeds and dataset names of its tuning under
+    ``tuned_on``, and a table on such a seed says so. On a dataset of the same name, its
+    certificate says that it was tuned on the forget set; on others, it assumes not. A
+    protocol rebuilt from the values, also by ``dataclasses.replace``, has no such
+    record: its certificate takes them as fixed in advance, as those of earlier requests
+    do.
+
     Attributes:
         searches: Each protocol's search space and trials.
         objective: The metric that was optimized.

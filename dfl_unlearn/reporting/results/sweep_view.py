@@ -76,7 +76,8 @@ class SweepView:
     """Read-only view of one sweep folder, or of several joined together.
 
     Expensive data are read on first use and cached. Open a new view to see later
-    progress. Printing it shows its table, and why any score is flat in epsilon.
+    progress. Printing it shows its table, and why any score is flat in epsilon,
+    which means that its mean varies by at most a point of accuracy, or 1 % otherwise.
 
     Attributes:
         folders: The sweep folders.
