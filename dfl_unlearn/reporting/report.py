@@ -41,6 +41,9 @@ def write_report(
 
     The file is written atomically and needs no internet access. Equal results give
     byte-identical reports. One that shows evidence is readable only by its owner.
+    It measures influence only where that takes a second or two. A sweep's report opens
+    with the first of ``privacy-utility``, ``front-against-gap`` and ``gap-cost`` that
+    applies, or else with a chart of any metric against any axis.
 
     Args:
         source: An outcome, several outcomes of one run, a run, a view, or a run folder

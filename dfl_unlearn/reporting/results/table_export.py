@@ -38,7 +38,12 @@ class ExportableTable(ABC):
         tie as printed or, in a benchmark, within the noise.
         The original model, ``dp-gossip``, ``retrain``, ``fast-retrain``
         and means that lack a run do not compete. Nothing is bold with a single
-        competitor, or for a metric of your own.
+        competitor, for ε, for ``mia-reference-auc``, or for a metric without direction.
+
+        A protocol that keeps a forgotten class is not bold in test scores that include
+        it. To be bold in rounds to recover, it must also forget: where retraining has
+        an effect of five points, it must achieve 90 % of that on a backdoor or class,
+        or otherwise half on the forget accuracy or the attack.
 
         Args:
             path: A file to write it to as well, or None.
