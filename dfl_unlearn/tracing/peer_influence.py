@@ -27,6 +27,10 @@ def influence(
 ) -> InfluenceTrace:
     """Return how a peer's data spread through the network during training.
 
+    The mode ``leave_out`` keeps the other peers' weights in the objective, so that no
+    model changes before a message can have reached it. The function ``leave_out``
+    retrains, and so gives a whole peer's weight to the others.
+
     Args:
         run: The trained run.
         peer: The peer's index, or its name in the graph.
@@ -35,7 +39,9 @@ def influence(
             the plots do, unless that would take over a CPU minute or the run has no
             record; it then estimates, with a warning.
         rounds: The last round to trace, or ``arrival`` for ``reach().half``. Fewer
-            rounds cost less. None traces all.
+            rounds cost less, though the replay goes on to the next checkpoint, which it
+            must equal. Such a trace is ``partial``, and cannot be stored. None traces
+            all.
 
     Returns:
         The influence on every peer in every round; ``reach()`` summarizes it. It is

@@ -45,7 +45,14 @@ def remaining_influence(view: EvaluationView) -> Tensor:
 
     It is ``twin-parameter-distance``, divided by its mean over the peers before the
     request. It can exceed 1, and is NaN if the forget set never had any influence.
-    Measuring trains once more, and repeats each protocol.
+    Measuring trains once more, and repeats each protocol. Peers that have left count in
+    neither mean, and the twin keeps a table's statistics. Twins stay in memory, about
+    1 GiB per process, and add nothing to the ledger.
+
+    The run's own training is first repeated up to its first checkpoint, and must give
+    the same bits. Earlier requests are repeated on both, which doubles the cost; the
+    value concerns the last. A protocol is repeated on the run too if it is a custom
+    one, if another version trained the run, or before its claim is refuted.
     """
     return _distances(view, _PARAMETERS, relative=True)
 
