@@ -37,6 +37,10 @@ def load_contacts(
     numbers or ISO 8601 dates. Starting at the first contact, time is cut into windows,
     and in each round the peers that met in its window are neighbours.
 
+    A header is a line that calls one column ``time``, ``t`` or ``date``. Any other line
+    without a readable time is rejected if it names a peer. Otherwise it is skipped at
+    the top of the file, with a warning if it could be a contact.
+
     Args:
         path: A text file, which may be compressed with gzip.
         window: Length of a window, in the file's unit of time; in seconds for dates.

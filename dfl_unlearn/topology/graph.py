@@ -173,6 +173,21 @@ class Topology:
     ) -> "Topology":
         """Build a topology from a NetworkX graph or a matrix, and a mixing rule.
 
+        The rule ``user`` reads ``W[i, j]`` from the arc j -> i, as in
+        ``nx.from_numpy_array(W.T, create_using=nx.DiGraph)``. Without any self-loop,
+        each peer keeps what its edges leave of 1; a directed graph then needs equal
+        incoming and outgoing sums at each peer. Rounding to float32 or to at least four
+        decimals is repaired. ``user`` removes an edge of weight 0, which the other
+        rules keep with a warning. Other features treat the given weights as follows:
+
+        - When a peer joins or leaves, its neighbours adjust their self-weights. Weights
+          equal to those of Metropolis-Hastings are recomputed.
+        - Under faults, a ``weight_policy`` that does not fit W is rejected.
+        - If only the rows sum to 1, push-sum warns and uses ``out-degree`` weights.
+        - Asynchronous and robust trainers combine models by their own rules. Of the
+          robust ones, only clipping uses W.
+        - A schedule replaces W. To keep your own weights, let it return a ``Topology``.
+
         Args:
             graph: At least two nodes, with any names. An array or a tensor of shape
                 ``(N, N)`` is an adjacency matrix, or W itself for the rule ``user``.

@@ -65,6 +65,17 @@ def load_topology(
     families, in this order. Anything with a file extension is a path. Edge weights in a
     file are kept as graph attributes; only ``mixing="user"`` mixes by them.
 
+    In a text file, a line that may be an edge is never skipped without a warning, and a
+    name that begins with ``#`` or ``%`` needs quotes at the start of a line. The names
+    of an edge list are sorted naturally, with ``n2`` before ``n10``, and nodes named 0
+    to N - 1 keep these indices. Names keep the joiners and direction marks of their
+    script, which a request may leave out. If the data name their peers too, a partial
+    match is an error. The contacts of a trace form one fixed graph.
+
+    For ``mixing="user"``, a text, NumPy or Matrix Market matrix is W itself. In a graph
+    file, including Pajek's ``*Matrix``, the arc j -> i carries ``W[i, j]``; such a file
+    needs ``directed=True``, whereas a matrix does not.
+
     Args:
         name_or_path: E.g. ``"ring"``, ``"karate-34"``, ``"chordal-ring"`` once it is
             registered, ``"mine.graphml"``, ``"mine.toml"``.

@@ -35,7 +35,8 @@ class ChangingNetwork(ABC):
     """Base class for a time-varying topology, defined by the method ``network(t)``.
 
     Subclass it as a frozen dataclass and register it with ``schedules``. Configuration
-    files, run folders and sweeps then identify it by its name and fields.
+    files, run folders and sweeps then identify it by its name and fields, so import it
+    before you open such a run.
 
     Attributes:
         n: Number of peers, at least 2; the default 0 takes the run's.

@@ -95,6 +95,9 @@ class ListedNetworks(ChangingNetwork):
     def of(cls, function: Callable[[int], Network], rounds: int) -> "ListedNetworks":
         """Record the topologies that a function of the round returns.
 
+        A function that is given as a run's ``schedule`` is recorded for the run's
+        rounds; call this method to record more. The list holds at most a million edges.
+
         Args:
             function: Takes the round, from 0, and returns the same as
                 ``ChangingNetwork.network``. It is called once per round, in order.
