@@ -213,6 +213,11 @@ class PeerData:
     ) -> "PeerData":
         """Load a dataset and partition it among peers.
 
+        The indices of the partition ``lists`` are positions in the source, or in its
+        subset if the dataset has the option ``rows``. Listed rows that are held out or
+        incomplete are skipped with a warning. Keys name the peers unless they are 0 to
+        N - 1.
+
         Args:
             dataset: A registered name, or a ``Dataset``.
             peers: Number of peers N.
@@ -314,6 +319,36 @@ class PeerData:
     ) -> "PeerData":
         """Build from user-supplied samples, with one entry of any size per peer.
 
+        Floating-point labels that are whole numbers are classes if the model is a
+        classifier. Labels such as 1 to 9 are renumbered from 0, unless the module has
+        an output for each original number. A custom loss receives class indices, or -1
+        and 1 if it is a margin loss such as the hinge.
+
+        With K labels per sample, built-in models get K outputs, and scores are means
+        over the labels. ``logistic``, ``linear`` and ``head`` stay convex and can be
+        certified. Class requests, ``ridge-head``, ``one-shot-newton``, and methods and
+        attacks that need one class per sample are rejected.
+
+        With several inputs per sample:
+
+        - The module gets a tuple's parts by position. Of a dict or a tokenizer's
+          output, it gets each entry that ``forward`` accepts, and a warning names the
+          others.
+        - Integers and booleans keep their dtype, and must be below 2^24. That includes
+          uint8, so convert images to floats. Floats have the run's dtype.
+        - ``store.inputs`` holds the parts joined into one row, as ``layout`` describes.
+          ``run.model.predict`` takes such rows, and ``run.module(i)`` takes either the
+          module's arguments or such rows.
+        - A peer that joins later must not exceed the padded length; a tokenizer's
+          ``padding="max_length"`` ensures that.
+        - Augmentation, backdoor triggers, feature extractors, ``unsir``,
+          ``boundary-shrink``, comparisons of samples by their inputs, and canaries
+          other than flipped labels are rejected. As an exception, extractors take a
+          dataset's tuples as joined rows, or the main input of its dicts, with a
+          warning.
+        - ``models.multi_input.SeveralInputs`` splits inputs that you have ``joined``
+          yourself, and passes them as floats.
+
         Args:
             peers: For each peer, ``(inputs (n_i, ...), labels (n_i,))`` as tensors,
                 NumPy arrays, lists or pandas tables; a dict ``{"x": ..., "y": ...}`` of
@@ -382,6 +417,17 @@ class PeerData:
         fixed samples, and may pad its batches. This is equivalent to ``from_tensors``,
         which also accepts these types.
 
+        Image folders and ``ClassLabel`` columns name their classes, but labels that you
+        have renumbered stay as they are. If a loader's ``collate_fn`` pads, all
+        sequences are padded in that way to the longest one. Certificates are then
+        conditional, unless the shared test set has that length.
+
+        If an item is one dict with its label, the module gets the main input, such as
+        ``input_ids``, ``pixel_values`` or ``x``. A module with several arguments also
+        gets ``token_type_ids``, ``position_ids``, ``decoder_input_ids``, ``bbox`` and
+        the entries that end in ``mask``. Without a main input, it gets all numeric
+        entries.
+
         Args:
             peers: One dataset of ``(input, label)`` pairs or of dicts per peer, as a
                 list or by name.
@@ -417,9 +463,41 @@ class PeerData:
     ) -> "PeerData":
         """Build from a table with a named label column.
 
-        Numeric columns are standardized with the means and deviations of the test set.
+        In a CSV file, peer names, ids and categories stay as written, hexadecimal codes
+        are text, and columns outside ``features`` may hold anything. Without a header,
+        give all columns by number, from 0. ``one_hot=True`` rejects a column with more
+        than 20 different dates.
+
+        The header is the widest row with the columns' names, unless that row is data
+        under an earlier one. Lines above it are left out as titles. If such a line or
+        the header is clearly data, the file is rejected; if it only resembles data, a
+        warning names it. ``header="widest"`` skips these checks and only warns.
+
         With ``split="by_id"``, only ``seed`` and a record's id decide whether it is
-        held out, and which peer gets it if there is no peer column.
+        held out, and which peer gets it if there is no peer column. Columns without a
+        name, such as pandas' index, are then left out. The default split ignores a
+        saved index only if it has no gaps.
+
+        Numeric columns are standardized with the means and deviations of the test set,
+        unless it has fewer than five rows, all columns have about unit scale, or there
+        is a ``feature_bound``. A regression target more than ten deviations from 0 is
+        centred, with a warning. A model that looks up an embedding by a standardized
+        column is rejected. A value outside the declared ``categories`` counts as an
+        empty cell.
+
+        These statistics must forget a held-out record, the test rows of a forgotten
+        class, and those of a peer that has lost its last training sample. A class's
+        test rows are still scored, so they must stay in the file. Each model is scored
+        under its own statistics: the reference of ``unlearn`` has those of its outcome,
+        while comparisons and experiments share the result of ``retrain``. Retraining
+        computes the statistics again, but is still conditional if:
+
+        - a peer has joined, or the data have extracted features or a backdoor;
+        - fewer than five rows remain for the statistics, or a test table repeats a
+          forgotten row without its id;
+        - a forgotten row changed the default learning rate or peer weighting; or
+        - the table has a constant column, and an undeclared category has vanished from
+          its file.
 
         Args:
             table: A pandas DataFrame, or the path of a CSV or Parquet file.
@@ -491,12 +569,35 @@ class PeerData:
         A linear head on features is convex, so unlearning in it can be certified. Every
         certificate states the assumption about the extractor's training data.
 
+        Images are preprocessed as the model's files specify; for your own module, pass
+        ``pixels``, ``mean`` and ``std``. A vision transformer's features are its first
+        token and the mean of the others, and convolutional feature maps are averaged.
+        No downloaded code is run, and pickled weights are not opened. ``random-conv``
+        takes images ``(H, W)`` or ``(C, H, W)`` of at least 5 pixels per side, as uint8
+        or in [0, 1]. Plant any backdoor before extracting features.
+
+        Text is truncated to 8,192 bytes and to the encoder's token limit. A sentence
+        encoder's default prompt, pooling, dense layers and normalization are applied,
+        except for a lone normalization after the pooling. For other modules, pass the
+        ``SentenceTransformer`` itself.
+
+        Centring fails if a peer also holds one of the test or public inputs; pass
+        ``centre=False`` for such data. If peers have names or local test sets, test
+        samples may belong to a requester. Features are then not centred by default, and
+        ``centre=True`` or ``public`` makes the guarantee conditional. For a regression,
+        subtract a public offset from large targets, because the bias is learned slowly.
+
+        Plain functions, ``frozen_features`` and ``random_features`` are identified only
+        by name. Use different seeds for two such extractors of one name, because noise
+        that two releases share cancels. If you used a module, a function, ``public`` or
+        ``dated``, pass the data to ``load_run`` again.
+
         Args:
             extractor: ``random``, or ``random-conv`` for images, which need no
                 download; ``dinov2-small``, ``all-MiniLM-L6-v2`` or any ``owner/model``
                 of the model hub; ``timm/model``; ``torchvision/model``; a folder with
-                such a model; or a module or function that maps a batch of inputs, or a
-                list of strings, to features.
+                such a model; or a module or function that maps a batch of inputs
+                (images in [0, 1]), or a list of strings, to features.
             public: Inputs that belong to no peer, used for centring and whitening;
                 guarantees are conditional on their being public. None uses the test
                 set, unless it may belong to the peers.
