@@ -47,7 +47,7 @@ def linearized(
     Peers train the offset of every weight from the expansion point. Every method that
     certifies linear models also certifies this one, provided that the expansion point
     does not depend on the peers' samples. A point pretrained on other data is far
-    better than a random one; see ``docs/linearized.md``.
+    better than a random one; see ``docs/models.md``.
 
     Args:
         model: The neural network: a model with a named loss, a module, or (with

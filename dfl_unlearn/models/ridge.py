@@ -46,7 +46,8 @@ def ridge_head(
         input_shape: Shape of one input; it is flattened.
         num_classes: 0 for a regression, else >= 2.
         l2: lambda > 0. Choose it without looking at the peers' samples. A model
-            that is given by name, without ``l2``, has 1e-6 on ``random-conv`` features.
+            that is given by name, without ``l2``, has 1e-6 on ``random-conv`` features,
+            which was tuned on Fashion-MNIST and CIFAR-10; ``zoo.build`` keeps 1e-4.
 
     Returns:
         The model; P = features times classes, or features for a regression.

@@ -52,6 +52,9 @@ class FeatureOptions:
         precision: ``bfloat16`` runs the extractor's matrix products and convolutions
             in that type, which is faster on processors with bfloat16 instructions.
             Features are scaled in float64 either way, so guarantees are unaffected.
+            Random extractors, float64 modules and functions without products in PyTorch
+            reject it. Like an explicit ``batch_size``, it changes rounding, and so
+            enters the cache key and the manifest.
         batch_size: Samples per forward pass; None is 8, or 128 on a GPU.
         device: Device that runs the extractor, e.g. ``cuda``.
         cache: Whether to cache features in the user's cache folder.
