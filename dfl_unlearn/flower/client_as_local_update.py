@@ -54,6 +54,11 @@ class AppSteps(LocalSteps):
     describe it, for costs, simulated time and protocols that take their own steps; the
     others must stay at their defaults.
 
+    Arrays that the app does not send back stay untrained. Gradient tracking,
+    asynchronous trainers, label flipping, and the influence modes ``exact`` and
+    ``norm_bound`` are not supported. Import the app yourself before resuming a run; Ray
+    workers must be able to import it too.
+
     Attributes:
         app: The ClientApp as ``pyproject.toml`` names it: ``"package.module:app"``.
         config: Sent with every message, together with ``server-round``.

@@ -56,6 +56,13 @@ def run_app(
     The app's server decides who trains and how. Each peer trains its local model and
     then averages with its neighbours. Peer i has the ``partition-id`` i.
 
+    Clients that the server does not select only relay. If clients send only part of the
+    model, that part is averaged and stored; numbered arrays are matched by shape, in
+    order. The statistics of batch normalization are averaged, but integer arrays stay
+    local. A metric that is NaN is left out of means, and a warning and the report name
+    the peer. ``num-supernodes`` is read from the app's default federation, even after
+    ``flwr run`` has commented that out.
+
     Args:
         app: The folder that ``flwr run`` takes, or a pair (ClientApp, ServerApp).
         topology: A name, a file, a graph, a ``Topology`` or a schedule of them.

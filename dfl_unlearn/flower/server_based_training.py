@@ -73,6 +73,11 @@ def serve(
     ``train_loss``, and add ``mu/2 ||x - x0||^2`` to their objective if they receive
     ``proximal-mu``. Peers without data are not clients.
 
+    Costs count all clients, even with ``fraction_train`` below 1. Faults,
+    ``fed-eraser`` and ``fed-recovery`` are not supported. Noise from Flower's privacy
+    wrappers is not recorded in the ledger. A loaded run cannot train further; call
+    ``serve`` again.
+
     Args:
         strategy: A strategy of ``flwr.serverapp.strategy``, or a custom one. Each
             training calls ``configure_train`` and ``aggregate_train`` on a copy of it.
