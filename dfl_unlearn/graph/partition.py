@@ -130,6 +130,20 @@ def peers_of(
     Each peer trains on its own nodes and sees only its part of the graph. Sample k of a
     peer is its k-th training node; the test nodes are shared.
 
+    Training and ``from_states`` reject a model that has other nodes than the data, or
+    edges between the data's peers. In a sweep, only the cases of that pair fail. A
+    stored run with such a pair opens with a warning, and its graph requests are
+    ``heuristic``.
+
+    Graph requests are rejected by ``newton-fisher`` with a view scope, an approximate
+    curvature or another noise placement, by ``fine-tune`` with an ``epsilon``, and with
+    ``coalesce=True``.
+
+    With a built-in backbone, a peer computes only the connected components of its
+    retained nodes (the kernel ``subgraph``). A custom backbone may combine all nodes,
+    so it gets the kernel ``loop``, which computes the whole graph, as evaluation does.
+    The two agree up to rounding, and a stored run keeps its kernel.
+
     Args:
         parts: The partition.
         backbone: The architecture; decentralized training does not apply its dropout.

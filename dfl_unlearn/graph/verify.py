@@ -297,6 +297,9 @@ class Verifier:
     ) -> VerificationReport:
         """Verify that the GNN has forgotten.
 
+        A protocol's solver, further rounds and refitted last layer are also applied to
+        the references and to the original network.
+
         Args:
             done: Result of ``graph.forget``, or of ``unlearn`` for a graph request.
             references: Result of ``retrained``, reusable across methods; None trains
