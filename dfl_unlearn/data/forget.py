@@ -292,6 +292,26 @@ class ForgetRequest:
         ``TrainedRun.erase`` removes. If no peer trained on any of the rows, ``unlearn``
         says so and leaves the models unchanged.
 
+        Spaces around an id are ignored. A binary id is given as ``bytes``, or in
+        hexadecimal as ``bytes:65a1ff``. Data without ids have positions instead:
+
+        - A table counts all its rows, including held-out and incomplete ones, and an
+          ``arrays`` file counts its ``inputs``.
+        - A built-in dataset, ``image-parquet`` and ``Dataset.of`` count the whole
+          training set, also with the option ``rows``.
+        - PyTorch subsets or loaders of one dataset count that dataset, through nested
+          subsets. Positions are rejected if the samples were selected from different
+          dataset objects, or by a wrapper other than ``Subset``.
+        - Other samples count all peers' samples, joined in the order given. A request
+          then warns, as it does if a table has a column that looks like ids. To use
+          your own numbers, give ``from_datasets`` or ``from_tensors`` one list of
+          ``ids`` per peer; these name only training samples.
+
+        After forgotten rows are deleted from the source, the others keep their
+        positions, and a request warns of that. Samples from ``run.join`` are numbered
+        after the source; with an id column, they must bring their ids. Convert a mask
+        with ``np.flatnonzero``.
+
         Args:
             ids: Values of the data's id column (see ``PeerData.from_table``) or of the
                 ``ids`` of ``from_tensors``, compared as text. Without ids they are

@@ -718,7 +718,7 @@ class TrainedRun:
         return int(self.info.get("requests", 0))
 
     def save(self, path: str | Path) -> "TrainedRun":
-        """Save the run to a run folder; see ``simulation.folder.run_io.save_run``."""
+        """Save the run in a new or empty folder, and return it bound to that folder."""
         from dfl_unlearn.simulation.folder.run_io import save_run
 
         return save_run(self, path)

@@ -58,7 +58,7 @@ class RecoveryCurve:
     A protocol without recovery rounds, such as ``retrain``, has one point. Large sets
     and networks are subsampled evenly, so the last point can differ a little from the
     result of ``evaluate``. The curve depends on the forget set; no certificate covers
-    it.
+    it. It uses at most 16 peers, adds no counted cost, and is deleted by ``erase``.
 
     Attributes:
         rounds: Recovery rounds completed, shape ``(K,)``; 0 is directly after the

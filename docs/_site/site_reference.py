@@ -35,6 +35,7 @@ MODULES = {
     "graph": (
         "graph.datasets",
         "graph.inputs",
+        "graph.partition",
         "graph.training",
         "graph.forget",
         "graph.verify",
@@ -51,6 +52,8 @@ MODULES = {
     "rng": (),
     "errors": ("errors",),
 }
+# Classes that inherit their exports, such as ``to_latex``.
+TABLES = ("ProtocolComparison", "BenchmarkResult")
 
 
 def write_reference(folder: Path) -> None:
@@ -96,7 +99,8 @@ def _about(name: str) -> str:
 def _described(name: str) -> str:
     value = getattr(dfl_unlearn, name)
     if inspect.isclass(value):
-        return f".. autoclass:: dfl_unlearn.{name}\n   :members:\n\n"
+        inherited = "   :inherited-members:\n" if name in TABLES else ""
+        return f".. autoclass:: dfl_unlearn.{name}\n   :members:\n{inherited}\n"
     if callable(value):
         return f".. autofunction:: dfl_unlearn.{name}\n\n"
     return (

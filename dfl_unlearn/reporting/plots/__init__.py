@@ -57,6 +57,22 @@ def plot(
 ) -> "Figure":
     """Draw a figure of a run or a sweep at its final print size.
 
+    An unknown option is an error; ``peer``, ``positions``, ``mode`` and ``protocols``
+    warn where they change nothing, and so does a font that lacks a name's characters.
+    A run's ``comparison`` also takes ``costs``, and ``notes=False`` for a caption
+    without the table's notes. ``unlearning`` has a panel for the retrained reference
+    unless a protocol equals it. A custom method's style follows from its name, and
+    changes only if two coincide.
+
+    Nodes shrink until they do not overlap, and are numbered up to 64 peers; above 12,
+    ``topology`` names only the most affected. A grid or torus that is numbered row by
+    row is drawn as a grid, with stubs for edges that wrap around. Of several runs, each
+    gets a row (a panel for a single round) whose heading says if its peer or mode
+    differs; the uniform share is marked only if all have the same size. With
+    ``overlay``, each value has its own marker and dashes, and its own colour if there
+    are no protocols; above six curves, each protocol gets a panel. A protocol that
+    lacks an axis has no heat map. ``where`` takes a name, a kind or the whole value.
+
     Args:
         source: A run, one or more outcomes, a comparison, a view, a sweep, a benchmark,
             the folder of a run or sweep, or the result of ``influence``.

@@ -57,6 +57,21 @@ def requests(view: ResultsView, figure: Figure) -> None:
 
     ``plot`` also accepts a list or a dictionary of runs for this figure. Each outcome
     of a view is shown as the run that continues from it.
+
+    The cost counts training, and each protocol's messages and preparation, as
+    ``accuracy-bytes`` and ``run.traffic()`` do. Erasure removes a request's cost, and a
+    run that version 0.6.0 or earlier saved after ``as_run`` never had it. The legend
+    and ``traffic().unknown`` then say so, and the curve of the cost ends there.
+
+    Each forget set has its own privacy account, at the δ of the run's budget. A marker
+    shows the largest account that its request charged, and the line the largest so far.
+    Exact results have a row of their own. The row "no bound" holds requests whose
+    guarantee is missing, has ended, or has an ε above 50. Private training adds a panel
+    for the ε of each sample.
+
+    The accuracy after a request is the last point of its recovery curve, so it can be
+    missing for a regression, or once a class is gone. A dotted line spans the
+    protocol's own rounds.
     """
     runs: dict[str, TrainedRun] = {}
     for label, outcome in zip(view.labels, view.outcomes, strict=True):

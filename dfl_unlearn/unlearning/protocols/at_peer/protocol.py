@@ -85,6 +85,9 @@ class AtPeer(AtPeerFields, SupportAttributes):
 
     By default only the owners' models change. To make the network forget, pass the
     method or its name as the protocol, as in ``unlearn(run, request, "salun")``.
+    Methods compute on the run's device or, without a run, on the model's. Noise and a
+    part of the bounds of ``r2d`` use the CPU.
+
     The values of ``reentry`` are:
 
     ==================  ================================================================
@@ -131,6 +134,7 @@ class AtPeer(AtPeerFields, SupportAttributes):
             its change up to 16 times, until its forget accuracy is at most this or its
             retain accuracy would lose ten points. Use it for samples that retraining
             would misclassify. None, or an owner without a retain set, keeps the change.
+            Each forward pass counts as a third of a gradient.
         cycles: With ``mean_delta`` and ``lune`` or ``negative-fine-tune``, the number
             of parts into which the method's steps are divided. Each has the whole
             ``budget``, and is followed by its broadcast and the ``gossip_rounds``.
@@ -166,11 +170,31 @@ class AtPeer(AtPeerFields, SupportAttributes):
     def for_network(method: object, **options: Any) -> "AtPeer":
         """Return the protocol that a method stands for in ``unlearn`` and ``compare``.
 
+        It uses ``reentry="mean_delta"``: each owner takes 10 to 120 steps, depending on
+        the method, and the changes are weighted by the numbers of forgotten samples.
+        Training then resumes with momentum reset. ``"r2d"`` instead rewinds all peers
+        by at least 85 % of training, because a backdoor is learned early, and adds no
+        noise. Neither gives a guarantee, unless R2D rewinds to the start.
+
+        DualOptim, both ManiF variants, SalUn, random labels, SCRUB, NegGrad+, SFRon,
+        gradient ascent and the boundary methods have hyperparameters for networks
+        (``benchmarks/measurements.md``). Files and the command line change the fields
+        of the ``AtPeer``, as in ``--protocol salun method.ratio=0.3
+        budget.max_steps=40 gossip_rounds=30``.
+
+        A whole peer has no retain set. ``dual-optim``, ``random-label``, ``salun``,
+        ``scrub`` and ``sfron`` then take only their forget steps. ``manif-smc`` borrows
+        means of the other peers' samples (``lend_means``), which the outcome counts and
+        discloses. **The means have no noise**: two that differ in one sample reveal it,
+        and the epsilon of a private run becomes infinite. Other methods that read the
+        owner's retain set reject the request.
+
         Args:
             method: A registered method, its class or its name. A name, a class or an
                 object built without arguments gets hyperparameters chosen for networks.
                 Any other object keeps its own. So does every ``R2d`` object, whose
                 defaults ask for a guarantee, and every ``GraphEditor`` object.
+                ``dataclasses.replace(Scrub())`` states all options, unlike ``Scrub()``.
             **options: Fields of the method, or else of ``AtPeer``, to change. All other
                 settings stay.
 
