@@ -13,8 +13,8 @@ from tests.test_docs import blocks, table_rows
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
-RESULTS = ROOT / "docs" / "results.md"
-FURTHER = ROOT / "experiments" / "results.md"
+SUMMARY = ROOT / "docs" / "results.md"
+RESULTS = ROOT / "experiments" / "results.md"
 PAPERS = ROOT / "docs" / "papers.md"
 EXPECTED = ROOT / "experiments" / "expected"
 TABLE = EXPECTED / "certified_images.csv"
@@ -146,7 +146,7 @@ def mnist_rows(mnist, label, words):
 
 @pytest.mark.parametrize("budget", ["defaults", "tuned"])
 def test_the_verdicts_on_mnist_are_those_of_the_committed_table(mnist, budget):
-    rows = table_rows(RESULTS if budget == "defaults" else FURTHER, budget)
+    rows = table_rows(RESULTS, budget)
     published = {row[budget].strip("`") for row in rows}
     assert published >= set(mnist.method) - {"retrain", *REFERENCES.values()}
     for row in rows:
@@ -157,11 +157,28 @@ def test_the_verdicts_on_mnist_are_those_of_the_committed_table(mnist, budget):
             assert cell == verdict.replace("yes", "**yes**"), (label, title)
 
 
+def test_the_summary_counts_the_matches_of_the_committed_table(mnist):
+    column = "settings in which its defaults match"
+    rows = table_rows(SUMMARY, column)
+    assert rows
+    for row in rows:
+        protocol = row["protocol"].split("`")[1]
+        measured = mnist_rows(mnist, protocol, ["defaults"])
+        assert int(row[column]) == (measured["matches-retraining"] == "yes").sum()
+        guarantees = row["guarantee in this benchmark"].split(", ")
+        assert {each.split()[0] for each in guarantees} == set(measured.claim)
+
+
+def test_the_summary_counts_the_audits_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "audit_tight.csv")
+    assert states(SUMMARY, len(table), table.control_refuted.sum())
+
+
 @pytest.mark.parametrize("budget", ["defaults", "tuned"])
 @pytest.mark.parametrize("model", ["softmax", "MLP"])
 def test_the_figures_on_mnist_are_those_of_the_committed_table(mnist, model, budget):
     setting = f"{model}, {budget}"
-    rows = table_rows(FURTHER, setting)
+    rows = table_rows(RESULTS, setting)
     assert len(rows) > 10
     for row in rows:
         label = row.pop(setting)
@@ -219,7 +236,7 @@ def test_the_costs_of_unlearning_on_mnist_are_those_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "mnist_forgetting.csv")
     share = 100 * table.share_of_retraining
     assert states(
-        FURTHER,
+        RESULTS,
         f"{table.farthest_from_exact_points.max():.2f}",
         *span(share, 0),
         *span(table.newton_passes, 1),
@@ -315,12 +332,12 @@ def test_the_small_benchmarks_ties_and_times_are_those_of_the_committed_table():
     tuned = table.budget != "defaults"
     leading = table["best-gap"] & (table.claim == "none") & ~ours
     ties = leading[tuned].groupby([table.model, table.request, table.budget]).any()
-    assert states(FURTHER, ties.sum(), len(ties))
+    assert states(RESULTS, ties.sum(), len(ties))
     times = table[ours & ~tuned].groupby(["model", "method"])["simulated-time"].mean()
-    assert states(FURTHER, *span(times, 1))
+    assert states(RESULTS, *span(times, 1))
 
 
-def test_the_manual_has_the_small_benchmarks_table_of_memorized_samples():
+def test_the_results_have_the_small_benchmarks_table_of_memorized_samples():
     summary = (EXPECTED / "unlearning_benchmark_summary.md").read_text()
     *_, table = re.findall(r"(?m)(?:^\|.*\n)+", summary)
     assert "U-LiRA" in table
@@ -331,8 +348,8 @@ def test_the_audits_on_ordinary_data_are_those_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "audit_grid.csv")
     controls = table[["no_correction_mu", "no_noise_mu"]]
     noise = table.noise_over_claimed
-    assert states(FURTHER, *span(table.mu, 2), f"{controls.min(axis=None):.2f}")
-    assert states(FURTHER, *span(noise, 3))
+    assert states(RESULTS, *span(table.mu, 2), f"{controls.min(axis=None):.2f}")
+    assert states(RESULTS, *span(noise, 3))
 
 
 def test_the_exact_result_on_pretrained_features_is_bitwise_retraining():

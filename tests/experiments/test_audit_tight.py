@@ -68,7 +68,7 @@ def test_the_committed_bounds_follow_from_their_counts(tight, table):
 
 
 def test_the_page_of_results_quotes_the_table(table):
-    page = (ROOT / "docs" / "results.md").read_text()
+    page = (ROOT / "experiments" / "results.md").read_text()
     for row in table.itertuples():
         cells = (
             f"`{row.protocol}`",
