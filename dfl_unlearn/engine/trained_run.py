@@ -19,7 +19,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.files.array_file import read_arrays
-from dfl_unlearn._core.wording import first_few
+from dfl_unlearn._core.wording import counted, first_few
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -907,7 +907,7 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         facts["joined"] = first_few(joins)
     if run.carried_out:
         requests = [
-            f"{sum(past.rows.values()):,} samples ({past.request_id})"
+            f"{counted(sum(past.rows.values()), 'sample')} ({past.request_id})"
             for past in run.carried_out
         ]
         facts["forgotten"] = first_few(requests)
