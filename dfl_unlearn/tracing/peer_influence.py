@@ -31,6 +31,13 @@ def influence(
     model changes before a message can have reached it. The function ``leave_out``
     retrains, and so gives a whole peer's weight to the others.
 
+    ``leave_out`` and ``mixing_power`` work with every trainer, and ``dfl-unlearn list
+    trainers --verbose`` shows which trainers support the other two modes.
+    ``norm_bound`` needs a model that is convex, also under any clipping, and does not
+    support ``peer_weighting="updates"``. Neither it nor ``exact`` is available with
+    Byzantine peers, Flower clients or a custom synchronous trainer. After a peer has
+    joined, ``exact`` needs ``d-sgd``.
+
     Args:
         run: The trained run.
         peer: The peer's index, or its name in the graph.
