@@ -168,8 +168,8 @@ class Certificate:
 
     Attributes:
         status: ``exact``, ``certified``, ``certified_conditional`` or ``heuristic``
-            (see ``status_of``); ``pending`` until all peers have applied the
-            correction. ``heuristic`` and ``pending`` carry no guarantee.
+            (see ``status_from_assumptions``); ``pending`` until all peers have applied
+            the correction. ``heuristic`` and ``pending`` carry no guarantee.
         method: Registered name of the protocol.
         request_id: The forget request.
         group_size: Size of the forget set, or None if not disclosed.

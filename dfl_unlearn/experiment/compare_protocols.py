@@ -169,6 +169,7 @@ class ProtocolComparison(ExportableTable, ResultsView):
             ``gradients``, ``messages``, ``bytes``, ``seconds``, ``simulated-seconds``,
             ``computing-peers``, ``claim`` (the certificate's status), ``epsilon``,
             ``delta``, ``scope`` and ``status``; NaN or "" where they do not apply.
+            ``seconds`` is the protocol's wall time, without evaluation.
             ``preparation-gradients``, ``preparation-bytes`` and
             ``preparation-simulated-seconds`` follow if a protocol needs precomputation,
             which its other costs exclude. A graph request adds ``verdict``, and a

@@ -89,6 +89,14 @@ def audit_epsilon(
     Half of the unlearned and of the reference replicas fit the distinguisher; its
     errors are counted on the other half.
 
+    A certificate with the accountant ``exact_gaussian`` derives its epsilon and delta
+    from mu, the sensitivity divided by the noise. No distinguisher can then have error
+    rates with -Φ⁻¹(FPR) - Φ⁻¹(FNR) > mu, where Φ is the standard normal distribution
+    function. The audit inserts upper Clopper-Pearson limits of both rates, and tests
+    the resulting ``mu_lower``. It does the same for ``dp-gossip``, whose full-batch
+    rounds compose to one Gaussian mechanism. For any other certificate, it tests
+    ``epsilon_lower``.
+
     Args:
         run: The trained run; each replica retrains its configuration from scratch.
         request: The forget request, executed or not.

@@ -106,7 +106,8 @@ class RrDu(RrDuFields, SupportAttributes):
     edges each count as a message. On convex models, laps aim at a twentieth of
     training's gradients, or at three passes over the data. Setting ``hops``,
     ``local_batches``, another option of the route, custom steps or a ``residual_cap``
-    keeps the random walk.
+    keeps the random walk. Under faults, a lap bypasses an edge after three times
+    ``token_timeout``, and skips the peers to which no path remains until the next lap.
 
     Clipping and noise use float64. The default steps, which are post-processing, use
     training's dtype and device. Other steps stay in float64, as do linearized networks,
