@@ -10,7 +10,7 @@ import dfl_unlearn
 # Package -> its modules that are documented as a whole, besides its top-level names.
 MODULES = {
     "topology": (),
-    "data": ("data.batch",),
+    "data": ("data.batch", "data.formats.labelled_table"),
     "models": (),
     "accounting": (
         "accounting.rdp",
