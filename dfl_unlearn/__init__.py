@@ -165,7 +165,7 @@ _TOPICS = {
         "methods": "dfl_unlearn.unlearning.contracts",
         "metrics": "dfl_unlearn.evaluation.metrics",
         "measures": "dfl_unlearn.evaluation.metrics",
-        "EvaluationView": "dfl_unlearn.evaluation.evaluate_outcome",
+        "EvaluationView": "dfl_unlearn.evaluation.evaluation_view",
         "audits": "dfl_unlearn.evaluation.audits.references.experiment_interface",
         "OutputPerturbation": (
             "dfl_unlearn.evaluation.audits.references.output_perturbation"
@@ -399,7 +399,8 @@ if TYPE_CHECKING:
     from dfl_unlearn.evaluation.audits.references.output_perturbation import (
         OutputPerturbation,
     )
-    from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate
+    from dfl_unlearn.evaluation.evaluate_outcome import evaluate
+    from dfl_unlearn.evaluation.evaluation_view import EvaluationView
     from dfl_unlearn.evaluation.metrics import measures, metrics
     from dfl_unlearn.experiment.compare_protocols import ProtocolComparison, compare
     from dfl_unlearn.experiment.sweeps.benchmark import BenchmarkResult, benchmark

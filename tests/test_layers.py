@@ -86,7 +86,7 @@ BACK_REFERENCES = {
     ("engine.run_traffic", "engine.trained_run"),
     ("data.peer_data", "data.forget"),
     ("data.graph_requests", "data.forget"),
-    ("evaluation.metrics", "evaluation.evaluate_outcome"),
+    ("evaluation.metrics", "evaluation.evaluation_view"),
     ("models.modules.dry_run", "models.flat"),
 }
 

@@ -48,7 +48,7 @@ from dfl_unlearn.errors import (
     MissingInputError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor
 from dfl_unlearn.evaluation.mia_scores_and_divergences import (
     lira_log_likelihood_ratio,

@@ -19,7 +19,7 @@ from dfl_unlearn._core.files.atomic_write import write_file
 from dfl_unlearn.accounting.certificate import CLAIMED, Status
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import Metric, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.unlearning.contracts import Outcome

@@ -13,7 +13,7 @@ import torch
 from dfl_unlearn._core.array_types import Index
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, Subset
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView, Subset
 
 ROWS = 2000
 """Maximum samples per side of an attack; more are subsampled within each class."""

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName
 from dfl_unlearn.language.metrics import Array, greedy_answers, truth_ratios
 from dfl_unlearn.language.models import LanguageModel

@@ -10,7 +10,8 @@ from itertools import groupby
 import torch
 
 from dfl_unlearn.engine.training.memory_estimate import skip_memory_checks
-from dfl_unlearn.evaluation.evaluate_outcome import Cache, evaluate_outcomes
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
+from dfl_unlearn.evaluation.evaluation_view import Cache
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.experiment.config_files import to_config

@@ -26,7 +26,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.refutation import TWIN_METRICS
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS

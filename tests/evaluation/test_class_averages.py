@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, simulate, unlearn
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.registry import Registry
 

@@ -11,7 +11,7 @@ from sklearn.svm import SVC
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import classifier_attacks, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import (
     entropy,

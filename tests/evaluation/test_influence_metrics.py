@@ -14,7 +14,8 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology

@@ -10,7 +10,7 @@ from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.evaluation import lira
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.lira import Shadows, Targets, attack_method, attack_network
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.simulation.simulator import simulate

@@ -16,7 +16,7 @@ from oracles.evaluation import mann_whitney, mean_kl, softmax
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.evaluation.nonmembers import loss_attack_samples, matched_nonmembers
 

@@ -9,7 +9,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation import nonmembers
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.nonmembers import (
     loss_attack_samples,
     matched_nonmembers,

@@ -3,7 +3,7 @@ import torch
 from evaluation.outcomes import linear_model, outcome_of, random_data, random_outcome
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics, relearn_time
 
 

@@ -9,7 +9,8 @@ from torch import nn
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.evaluation.metrics import representation_attack as module
 from dfl_unlearn.evaluation.metrics.representation_attack import (

@@ -23,13 +23,9 @@ from dfl_unlearn.errors import (
     UnknownNameError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.evaluation import evaluate_outcome as view_module
-from dfl_unlearn.evaluation.evaluate_outcome import (
-    Cache,
-    EvaluationView,
-    evaluate,
-    evaluate_outcomes,
-)
+from dfl_unlearn.evaluation import evaluation_view as view_module
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate, evaluate_outcomes
+from dfl_unlearn.evaluation.evaluation_view import Cache, EvaluationView
 from dfl_unlearn.evaluation.metrics import info_of, measures, metrics
 from dfl_unlearn.topology.graph import Topology
 

@@ -8,7 +8,7 @@ from scipy import stats
 
 import dfl_unlearn as dfl
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.nonmembers import matched_nonmembers
 from dfl_unlearn.experiment.sweeps.tune_trials import TuningTrial
 from dfl_unlearn.reporting.results.matching_retraining import Interval, Match

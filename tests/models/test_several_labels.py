@@ -22,7 +22,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.errors import DataError, DflUnlearnError, InvalidArgumentError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.models.as_model import as_model
 

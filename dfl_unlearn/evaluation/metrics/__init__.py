@@ -28,7 +28,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.registry import Registry
 
 if TYPE_CHECKING:
-    from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+    from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 
 Metric = Callable[["EvaluationView"], Tensor]
 World = Literal["before", "after", "reference"]

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from dfl_unlearn.engine.scoring.inference import predicted_classes
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName, measures, metrics
 from dfl_unlearn.models.custom_targets import own_scores
 from dfl_unlearn.models.losses import OwnScore

@@ -8,7 +8,7 @@ given may still be extracted by other prompts; see ``language.threats``.
 from torch import Tensor
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName, measures, metrics
 from dfl_unlearn.evaluation.peer_answers import MOST_RETAINED as MOST_RETAINED
 from dfl_unlearn.evaluation.peer_answers import mean_answer_score

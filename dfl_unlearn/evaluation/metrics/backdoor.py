@@ -6,7 +6,7 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.scoring.inference import predicted_classes
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.nonmembers import subsample_evenly
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 
 Labels = NDArray[np.int64]

@@ -28,7 +28,7 @@ from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.attack_cache import Floats, fitted_attacks
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import (
     entropy,

@@ -5,7 +5,7 @@ import math
 import torch
 from torch import Tensor
 
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 
 

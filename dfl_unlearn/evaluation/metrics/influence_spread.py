@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 
 

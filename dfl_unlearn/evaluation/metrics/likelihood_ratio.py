@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.lira import attack_method, attack_network
 from dfl_unlearn.evaluation.metrics import measures, metrics
 

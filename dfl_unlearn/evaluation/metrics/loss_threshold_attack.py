@@ -14,7 +14,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import tpr_at_fpr
 from dfl_unlearn.evaluation.nonmembers import loss_attack_samples, matched_nonmembers

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import jensen_shannon, softmax

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.tracing.pairwise_privacy import PairwiseLoss
 

@@ -4,7 +4,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import local_test_scores
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 
 

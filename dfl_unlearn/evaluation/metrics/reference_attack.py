@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._core.stats import auc
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.mia_scores_and_divergences import true_class_log_odds
 from dfl_unlearn.evaluation.nonmembers import loss_attack_samples, matched_nonmembers

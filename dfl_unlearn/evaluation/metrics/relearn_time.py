@@ -4,7 +4,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.models.offloading import offloaded
 

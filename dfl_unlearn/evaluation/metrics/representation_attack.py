@@ -26,7 +26,7 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.attack_cache import Floats, fitted_attacks
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import WORLDS, measures, metrics
 from dfl_unlearn.evaluation.nonmembers import ROWS, class_labels
 from dfl_unlearn.models.offloading import offloaded

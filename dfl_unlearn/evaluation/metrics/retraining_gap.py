@@ -9,7 +9,7 @@ For several forget sets see ``evaluation.method_comparison``.
 import torch
 from torch import Tensor
 
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.metrics.accuracy import (
     forget_accuracy,

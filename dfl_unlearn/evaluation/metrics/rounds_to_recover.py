@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.metrics.accuracy import test_accuracy, test_accuracy_kept
 

@@ -9,7 +9,8 @@ import numpy as np
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView, evaluate_outcomes
+from dfl_unlearn.evaluation.evaluate_outcome import evaluate_outcomes
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metric_by_round import metric_at_all_peers, metric_by_round
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable, World
