@@ -1,19 +1,23 @@
-"""Score and costs of default ``fast-retrain`` on twelve networks, against ``retrain``.
+"""Score and costs of default ``fast-retrain`` on twenty networks, against ``retrain``.
 
 Non-IID peers train, and one withdraws its data. Training's learning rate is doubled or
 halved while that improves ``retrain`` on a seed of its own. Figures are medians of
 three other seeds, and costs in percent of ``retrain``'s. Needs ``DFL_UNLEARN_DATA``.
+It prints the rows of the table in ``exact_networks.md``.
 
-    python benchmarks/exact_networks.py                # all tasks, half an hour
+    python benchmarks/exact_networks.py                # all tasks, 40 minutes
     python benchmarks/exact_networks.py LSTM table
+    python benchmarks/exact_networks.py --cache runs/retrained   # retrain only once
 """
 
 import argparse
+import json
 import math
 import os
 import time
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -26,7 +30,7 @@ import dfl_unlearn as dfl
 from dfl_unlearn.errors import NumericalError
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 
-TUNING_SEED, SEEDS = 70, (81, 82, 83)
+TUNING_SEED, SEEDS = 70, (2711, 2712, 2713)
 COSTS = {
     "gradients": "gradient_evaluations",
     "bytes": "payload_bytes",
@@ -61,17 +65,25 @@ def planned(task, rate, seed):
         model = task.module()
     if task.loss is not None:
         model = dfl.FlatModel.from_module(model, task.loss)
-    topology, work = dfl.load_topology("server", n=10), {"epochs": 1}
-    if not task.server:
+    if task.network:
+        topology = dfl.load_topology(task.network[0], n=task.network[1])
+    elif task.server:
+        topology = dfl.load_topology("server", n=10)
+    else:
         topology = dfl.load_topology("random-regular", n=16, degree=4, seed=seed)
-        work = {"steps": 2}
-    local = dfl.LocalSteps(
-        learning_rate=rate, lr_schedule="cosine", **work, **task.local
-    )
-    config = dfl.SimulationConfig(
-        rounds=1, local=local, seed=seed, evaluate_every=0, evaluate_rows=100
-    )
-    run = dfl.simulate(topology, peer_data(task, topology.n, seed), model, config)
+    data = peer_data(task, topology.n, seed)
+    local = {"epochs": 1} if task.server else {"steps": 2}
+    settings = {"seed": seed, "evaluate_every": 0, "evaluate_rows": 100}
+    if task.converging:
+        local["lr_steps"] = dfl.converging(
+            data, model, rounds=task.rounds
+        ).local.lr_steps
+        settings["peer_weighting"] = "updates" if task.server else "uniform"
+    else:
+        local["lr_schedule"] = "cosine"
+    steps = dfl.LocalSteps(learning_rate=rate, **local, **task.local)
+    config = dfl.SimulationConfig(rounds=1, local=steps, **settings)
+    run = dfl.simulate(topology, data, model, config)
     return run.replaced(config=replace(config, rounds=task.rounds))
 
 
@@ -85,37 +97,73 @@ def measure(run, protocol):
     return pd.Series(row)
 
 
-def tuned_rate(task):
+def retrained(task, rate, seed, folder=None):
+    """Return the figures of ``retrain``, or NaN if it diverges; a folder keeps them."""
+    file = folder and folder / f"rate {rate:g}, seed {seed}.json"
+    if file and file.exists():
+        return pd.Series(json.loads(file.read_text()))
+    try:
+        row = measure(planned(task, rate, seed), "retrain")
+    except NumericalError:
+        row = pd.Series(math.nan, ["CPU time", *COSTS, "score"])
+    if file:
+        folder.mkdir(parents=True, exist_ok=True)
+        file.write_text(json.dumps(row.to_dict()))
+    return row
+
+
+def tuned_rate(task, folder=None):
     @cache
     def score(rate):
-        try:
-            return measure(planned(task, rate, TUNING_SEED), "retrain")["score"]
-        except NumericalError:
-            return -math.inf
+        value = retrained(task, rate, TUNING_SEED, folder)["score"]
+        return -math.inf if math.isnan(value) else value
 
     rate = task.first_rate
-    for factor in (2, 0.5):
+    for factor in () if task.converging else (2, 0.5):
         while score(rate * factor) > score(rate):
             rate *= factor
     return rate
 
 
-def compared(task, rate, seed):
-    run = planned(task, rate, seed)
-    fast, full = measure(run, "fast-retrain"), measure(run, "retrain")
-    scores = {"fast-retrain": abs(fast.pop("score")), "retrain": abs(full.pop("score"))}
-    return {"parameters": run.model.num_parameters, **scores, **100 * fast / full}
+def compared(task, rate, seed, folder=None):
+    full = retrained(task, rate, seed, folder)
+    fast = measure(planned(task, rate, seed), "fast-retrain")
+    scores = {"fast-retrain": fast.pop("score"), "retrain": full.pop("score")}
+    return {**scores, **100 * fast / full}
+
+
+def table_row(name, run, medians):
+    """Return a task's row; it passes if it is as accurate and costs no more."""
+    fast, full = medians["fast-retrain"], medians["retrain"]
+    is_accuracy = run.score == "accuracy"
+    accurate = fast >= (full - 2 if is_accuracy else 1.1 * full)  # or a negated RMSE
+    cheaper = (medians[list(COSTS)] <= 100).all()
+    cells = [
+        name,
+        f"{run.topology.name}, {run.topology.n}",
+        run.config.rounds,
+        f"{len(run.data.store):,}",
+        f"{run.model.num_parameters:,}",
+        *(f"{abs(x):.{1 if is_accuracy else 3}f}" for x in (fast, full)),
+        *(f"{medians[cost]:.0f}" for cost in (*COSTS, "CPU time")),
+        "yes" if accurate and cheaper else "**no**",
+    ]
+    return f"| {' | '.join(map(str, cells))} |"
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tasks", nargs="*", default=TASKS)
-    for name in parser.parse_args().tasks:
-        rate = tuned_rate(TASKS[name])
-        table = pd.DataFrame({s: compared(TASKS[name], rate, s) for s in SEEDS}).T
-        table.loc["median"] = table.median()
+    parser.add_argument("--cache", type=Path, help="a folder for retrain's results")
+    options, rows = parser.parse_args(), []
+    for name in options.tasks:
+        task, folder = TASKS[name], options.cache and options.cache / name
+        rate = tuned_rate(task, folder)
+        table = pd.DataFrame({s: compared(task, rate, s, folder) for s in SEEDS}).T
         print(f"{name}, learning rate {rate:g}")
         print(table.round(3).to_string(), flush=True)
+        rows.append(table_row(name, planned(task, rate, SEEDS[0]), table.median()))
+    print(*rows, sep="\n")
 
 
 if __name__ == "__main__":

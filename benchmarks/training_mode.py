@@ -1,6 +1,6 @@
 """Score of default ``fast-retrain`` on networks with dropout or noise, and two worlds.
 
-Peers, learning rates and seeds are those of ``exact_networks.py``. For each seed, it
+Peers and learning rates are those of ``exact_networks.py``. For each seed, it
 prints the accuracy in percent or the mean squared error of ``retrain``, of
 ``fast-retrain``, and of ``fast-retrain`` in evaluation mode. The second world has other
 samples at the forgotten peer, and must give the same bits. Needs ``DFL_UNLEARN_DATA``.
@@ -14,14 +14,15 @@ from dataclasses import replace
 
 import pandas as pd
 import torch
-from exact_networks import SEEDS, planned, tuned_rate
+from exact_networks import planned, tuned_rate
 from torch import nn
 from users_models import ADAM, Task, Transformer, images, mlp
-from users_models import TASKS as TWELVE
+from users_models import TASKS as TWENTY
 
 import dfl_unlearn as dfl
 from dfl_unlearn.data.batch import TensorBatch
 
+SEEDS = 81, 82, 83
 REQUEST = dfl.ForgetRequest.whole_peer(3)
 NOISE = 1.0  # its standard deviation, which equals that of the pixels
 
@@ -57,9 +58,9 @@ def mlp_with_dropout():
 
 TASKS = {
     "MLP": Task(lambda: images("mnist", 4_000, 16), mlp_with_dropout, False, 200, 0.05),
-    "Kaiming CNN": TWELVE["Kaiming CNN"],
+    "Kaiming CNN": TWENTY["Kaiming CNN"],
     "transformer": replace(
-        TWELVE["transformer"], module=lambda: Transformer(dropout=0.1), rounds=100
+        TWENTY["transformer"], module=lambda: Transformer(dropout=0.1), rounds=100
     ),
     "small denoiser": denoising(4_000),
     "denoiser": denoising(8_000),

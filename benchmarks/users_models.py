@@ -1,4 +1,4 @@
-"""Twelve tasks with modules as users write them, for ``exact_networks.py``."""
+"""Twenty tasks with modules as users write them, for ``exact_networks.py``."""
 
 import os
 from collections.abc import Callable
@@ -16,11 +16,18 @@ from torch.nn import functional as F
 import dfl_unlearn as dfl
 
 MOMENTUM, ADAM = {"momentum": 0.9}, {"optimizer": "adam"}
+USERS, ITEMS = 120, 80
 
 
 @dataclass(frozen=True)
 class Task:
-    """``samples`` returns inputs and labels; the last ``test`` are held out."""
+    """``samples`` returns inputs and labels; the last ``test`` are held out.
+
+    Unless ``network`` names a topology and its peers, there are 10 peers with a server,
+    or 16 on a 4-regular graph. With ``converging``, training has the decay of that
+    function instead of a cosine, a server weighs peers by their updates, and
+    ``first_rate`` is already tuned.
+    """
 
     samples: Callable
     module: Callable
@@ -30,6 +37,8 @@ class Task:
     local: dict = field(default_factory=lambda: MOMENTUM)
     loss: object = None
     test: int = 2_000
+    network: tuple[str, int] | None = None
+    converging: bool = False
 
 
 def data_file(name):
@@ -48,6 +57,14 @@ def images(name, count, side):
     x = x if name == "cifar10" else x.reshape(-1, 1, 28, 28)
     x = F.adaptive_avg_pool2d(x, side)
     return (x - x[:count].mean()) / x[:count].std(), y
+
+
+def digits():
+    data = dfl.PeerData.load("digits", 1)
+    x = torch.cat([data.store.inputs, data.test.inputs]).float().view(-1, 1, 8, 8)
+    training = x[: len(data.store)]
+    labels = torch.cat([data.store.labels, data.test.labels])
+    return (x - training.mean()) / training.std(), labels
 
 
 def noisy_labels():
@@ -79,6 +96,20 @@ def adult():
     return torch.cat(inputs, dim=1), labels
 
 
+def fewer(samples, count, test):
+    return tuple(torch.cat([x[:count], x[-test:]]) for x in samples)
+
+
+def ratings():
+    """Return 9,000 pairs of a user and an item, and whether the user likes it."""
+    generator = torch.Generator().manual_seed(0)
+    tastes = torch.randn(USERS + ITEMS, 4, generator=generator)
+    chosen = torch.randperm(USERS * ITEMS, generator=generator)[:9_000]
+    pairs = torch.stack([chosen // ITEMS, USERS + chosen % ITEMS], dim=1)
+    affinity = torch.normal(tastes[pairs].prod(1).sum(1), 0.3, generator=generator)
+    return pairs, (affinity > 0).long()
+
+
 def parkinsons():
     table = pd.read_csv(data_file("parkinsons/parkinsons_updrs.tsv"), sep="\t")
     table = table.sample(frac=1, random_state=0).drop(
@@ -88,8 +119,8 @@ def parkinsons():
     return standardized(table), targets
 
 
-def mlp(*widths):
-    layers = [x for pair in pairwise(widths) for x in (nn.Linear(*pair), nn.ReLU())]
+def mlp(*widths, activation=nn.ReLU):
+    layers = [x for pair in pairwise(widths) for x in (nn.Linear(*pair), activation())]
     return nn.Sequential(nn.Flatten(), *layers[:-1])
 
 
@@ -162,6 +193,69 @@ class RowLstm(nn.Module):
         return self.head(self.lstm(x[:, 0])[0][:, -1])
 
 
+class RowGru(nn.Module):
+    """It reads a picture of 10 by 10 pixels two rows at a time."""
+
+    def __init__(self):
+        super().__init__()
+        self.gru, self.head = nn.GRU(20, 32, batch_first=True), nn.Linear(32, 10)
+
+    def forward(self, x):
+        states, _ = self.gru(x.view(len(x), 5, 20))
+        return self.head(states[:, -1])
+
+
+class ResidualMlp(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.stem = nn.Linear(108, 32)
+        self.blocks = nn.ModuleList(
+            nn.Sequential(nn.LayerNorm(32), *mlp(32, 64, 32, activation=nn.GELU))
+            for _ in range(2)
+        )
+        self.head = nn.Linear(32, 2)
+
+    def forward(self, x):
+        x = self.stem(x)
+        for block in self.blocks:
+            x = x + block(x)
+        return self.head(x)
+
+
+class Recommender(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.factors, self.head = nn.Embedding(USERS + ITEMS, 8), nn.Linear(8, 2)
+
+    def forward(self, pairs):
+        user, item = self.factors(pairs).unbind(1)
+        return self.head(user * item)
+
+
+def row_convolutions():
+    first, second = nn.Conv1d(14, 24, 3), nn.Conv1d(24, 24, 3, stride=2)
+    body = first, nn.ELU(), second, nn.ELU()
+    return nn.Sequential(nn.Flatten(1, 2), *body, *mlp(120, 10))
+
+
+def tanh_cnn():
+    body = nn.Conv2d(1, 16, 3, padding=1), nn.Tanh(), nn.AvgPool2d(2)
+    return nn.Sequential(*body, *mlp(256, 10))
+
+
+def separable_cnn():
+    stem = nn.Conv2d(3, 16, 3, stride=2, padding=1)
+    depthwise = nn.Conv2d(16, 16, 3, stride=2, padding=1, groups=16)
+    body = stem, nn.Hardswish(), depthwise, nn.Conv2d(16, 32, 1), nn.Hardswish()
+    return nn.Sequential(*body, *mlp(288, 10))
+
+
+def converging(samples, module, network, rounds, rate, **options):
+    server = network[0] == "server"
+    options |= {"network": network, "converging": True}
+    return Task(samples, module, server, rounds, rate, **options)
+
+
 TASKS = {
     "LeNet-5": Task(
         lambda: images("mnist", 12_000, 28),
@@ -214,5 +308,44 @@ TASKS = {
         50,
         0.025,
         loss=nn.NLLLoss(),
+    ),
+    "GRU": converging(
+        lambda: images("mnist", 6_000, 10), RowGru, ("torus", 9), 200, 0.18, local=ADAM
+    ),
+    "Conv1d": converging(
+        lambda: images("fashion-mnist", 8_000, 14),
+        row_convolutions,
+        ("small-world", 12),
+        150,
+        0.15,
+    ),
+    "residual MLP": converging(
+        lambda: fewer(adult(), 8_000, 4_000),
+        ResidualMlp,
+        ("ring", 10),
+        200,
+        0.00222,
+        test=4_000,
+    ),
+    "tanh CNN": converging(digits, tanh_cnn, ("scale-free", 12), 300, 0.05, test=359),
+    "separable CNN": converging(
+        lambda: images("cifar10", 6_000, 12), separable_cnn, ("server", 8), 25, 0.09
+    ),
+    "SiLU MLP": converging(
+        lambda: images("mnist", 20_000, 14),
+        lambda: mlp(196, 48, 48, 10, activation=nn.SiLU),
+        ("server", 20),
+        40,
+        0.09,
+    ),
+    "leaky MLP": converging(
+        lambda: images("fashion-mnist", 4_000, 14),
+        lambda: mlp(196, 96, 10, activation=nn.LeakyReLU),
+        ("server", 10),
+        60,
+        0.03,
+    ),
+    "embeddings": converging(
+        ratings, Recommender, ("server", 10), 30, 0.05, local=ADAM
     ),
 }
