@@ -29,6 +29,7 @@ EVALUATION_MODE = "evaluation_mode"
 GROWING_ROUNDS = "growing_rounds"
 NO_AUGMENTATION = "no_augmentation"
 OTHER_FAULTS = "other_faults"
+UNCAPPED_STEPS = "uncapped_steps"
 _FIRST_RELEASE = 1
 _LAST_RELEASE = {
     "no_ball": _FIRST_RELEASE,
@@ -54,6 +55,7 @@ _LAST_RELEASE = {
     OTHER_FAULTS: VERSION_0_6,
     EVALUATION_MODE: VERSION_0_6,
     GROWING_ROUNDS: VERSION_0_6,
+    UNCAPPED_STEPS: VERSION_0_6,
 }
 """The last release that took each of the ``earlier_steps``."""
 

@@ -28,7 +28,11 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5, active_release
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_5,
+    VERSION_0_6,
+    active_release,
+)
 from dfl_unlearn.unlearning.certificates.exact import certify_exact, retain_set_only
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import (
@@ -64,7 +68,9 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import (
 )
 from dfl_unlearn.unlearning.protocols.summed_steps.choice import (
     default_solver,
+    token_can_walk,
     was_summed_in_0_5,
+    was_summed_in_0_6,
 )
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import EARLIER_STEPS, StepPlan
 from dfl_unlearn.unlearning.protocols.summed_steps.solver import train_by_summed_steps
@@ -175,11 +181,12 @@ class FastRetrain(SupportAttributes):
                 **chosen_earlier_steps(self.earlier_steps, _SOLVER_STEPS, run),
             }
         solver = self.solver or ("token" if self.hops else None)
-        if solver is None and active_release() > VERSION_0_5:
+        if solver is None and active_release() > VERSION_0_6:
             solver, _ = default_solver(run)
         elif solver is None:
-            was_summed = active_release() == VERSION_0_5 and was_summed_in_0_5(run)
-            solver = "summed" if was_summed else "token"
+            rules = {VERSION_0_5: was_summed_in_0_5, VERSION_0_6: was_summed_in_0_6}
+            was_summed = rules.get(active_release())
+            solver = "summed" if was_summed and was_summed(run) else "token"
         options: dict[str, Any] = {"solver": solver}
         possible: tuple[str, ...] = (*EARLIER_STEPS, EVALUATION_MODE)
         if solver == "token":
@@ -207,9 +214,8 @@ class FastRetrain(SupportAttributes):
                 "solver: must be 'summed' or 'token' for a model that is not strongly "
                 "convex, got 'convex'; leave it out"
             )
-        network = run.topology
-        if solver == "token" and (network.directed or len(network.members) < 2):
-            got = "a directed one" if network.directed else "one peer"
+        if solver == "token" and not token_can_walk(run):
+            got = "a directed one" if run.topology.directed else "one peer"
             raise UnsupportedRequestError(
                 "topology: must be undirected with at least 2 peers for fast-retrain "
                 f"with a token, got {got}; use retrain, or solver='summed'"
@@ -229,9 +235,8 @@ class FastRetrain(SupportAttributes):
         else:
             fit = _fit_with_present_peers(peers, fitting)
         solver = f"solver {protocol.solver}: {fit[0]}, {protocol._reason(run)}"
-        outcome = peers.outcome(
-            certificate=_certificate(run, request, fit), notes=[solver]
-        )
+        peers.notes.insert(0, solver)
+        outcome = peers.outcome(certificate=_certificate(run, request, fit))
         cost = add_communication_cost(outcome.cost, outcome.messages, run, peers.root)
         excess = excess_over_training_notes(cost, replace(run, data=peers.retain))
         return replace(outcome, notes=(*outcome.notes, *excess))
@@ -328,6 +333,10 @@ def _fit_summed_steps(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     run, request = peers.run, peers.request
     plan = StepPlan.of(run, peers.root, protocol.earlier_steps)
     peers.adopt(train_by_summed_steps(peers, plan, protocol.earlier_steps))
+    limit = plan.limit and f", {plan.limit}"
+    peers.notes.append(
+        f"plan: {plan.steps} steps of {plan.batch_size:,} samples{limit}"
+    )
     method = f"{plan.steps} summed steps from the initial parameters"
     return method, peers.original.conditions(request, steps=False)
 

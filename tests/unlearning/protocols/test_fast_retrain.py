@@ -66,7 +66,8 @@ def test_lbfgs_costs_what_newton_from_zero_does_without_its_broadcast():
 
 def test_the_token_learns_a_neural_network_at_the_cost_of_rr_du():
     run = trained("mlp", config=replace(CONFIG, rounds=100))
-    fast, walk = unlearn(run, SAMPLES, "fast-retrain"), unlearn(run, SAMPLES, RrDu())
+    fast = unlearn(run, SAMPLES, FastRetrain(solver="token"))
+    walk = unlearn(run, SAMPLES, RrDu())
     assert (fast.cost.hops, fast.cost.payload_bytes) == (500, walk.cost.payload_bytes)
     assert 0 < fast.cost.sample_gradients <= walk.cost.sample_gradients
     before, after = (

@@ -26,6 +26,7 @@ from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_4,
     VERSION_0_5,
+    VERSION_0_6,
     algorithms_of,
 )
 from dfl_unlearn.unlearning.protocols import fast_retrain
@@ -39,6 +40,7 @@ from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
 from dfl_unlearn.unlearning.storage.replay_committed_requests import replay_request
 
 SUMMED = FastRetrain(solver="summed")
+UNCAPPED = ("uncapped_steps",)
 SIZES = [70, 31, 95, 44]
 REQUEST = ForgetRequest.samples(2, [0, 7, 94])
 CONFIG = SimulationConfig(rounds=2, local=LocalSteps(batch_size=16), evaluate_every=0)
@@ -118,9 +120,15 @@ def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
         return FastRetrain(**fields).chosen_options(run)["solver"]
 
     run = planned_for(3000, network())
-    assert solver(run) == "token"
-    monkeypatch.setattr(choice, "LEAST_SAMPLES", sum(SIZES))
     assert solver(run) == "summed"
+    with algorithms_of(VERSION_0_6):
+        assert solver(run) == "token"
+        assert solver(trained(topology="exponential")) == "summed"
+        monkeypatch.setattr(choice, "LEAST_SAMPLES", sum(SIZES))
+        assert FastRetrain().chosen_options(run) == {
+            "solver": "summed",
+            "earlier_steps": UNCAPPED,
+        }
     assert solver(run, hops=9) == solver(run, solver="token") == "token"
     xavier, pretrained = network(), network()
     nn.init.xavier_normal_(xavier[1].weight)
@@ -141,10 +149,10 @@ def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
         replace(SUMMED, hops=9)
 
 
-def test_other_models_and_longer_training_get_more_steps():
+def test_stored_attempts_keep_their_least_steps_whatever_they_cost():
     def steps(run, **changes):
         return plan.StepPlan.of(
-            run.replaced(config=replace(CONFIG, **changes)), 2
+            run.replaced(config=replace(CONFIG, **changes)), 2, UNCAPPED
         ).steps
 
     assert steps(trained()) == 20
@@ -203,7 +211,7 @@ def test_a_long_training_raises_the_passes_only_with_augmentation():
     run = simulate(
         "server", PeerData.from_tensors(parts, test=parts[0]), module, CONFIG
     )
-    assert plan.StepPlan.of(run, 0).steps == 90  # for more than ten classes
+    assert plan.StepPlan.of(run, 0, UNCAPPED).steps == 90  # for more than ten classes
 
     def passes(**options):
         config = replace(CONFIG, rounds=2000, local=LocalSteps(epochs=1, **options))
@@ -216,9 +224,13 @@ def test_a_long_training_raises_the_passes_only_with_augmentation():
 def test_the_outcome_names_the_solver_and_what_exceeds_training():
     run = trained(topology="exponential")
     outcome, full = (unlearn(run, REQUEST, x) for x in ("fast-retrain", "retrain"))
-    solver, excess = outcome.notes[:2]
+    solver, planned, excess = outcome.notes[:3]
     assert solver.startswith("solver summed")
     assert solver.endswith("since a token cannot walk this topology")
+    assert planned == (
+        "plan: 20 steps of 128 samples, the shortest plan, which exceeds 80 % of "
+        "training's gradients, bytes and simulated time"
+    )
     for name, field in (
         ("gradients", "gradient_evaluations"),
         ("bytes", "payload_bytes"),

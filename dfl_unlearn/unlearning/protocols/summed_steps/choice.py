@@ -1,7 +1,7 @@
 """Whether a neural network is retrained by summed steps or by a token, and why.
 
-The choice reads the architecture, the initial parameters, the topology and the number
-of stored samples. It decides no certificate's status.
+The choice reads the architecture, the initial parameters and the topology. It decides
+no certificate's status.
 """
 
 import math
@@ -16,23 +16,27 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.protocols.summed_steps import plan
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import step_work
 
-LEAST_SAMPLES, _MOST_PARAMETERS = 5_000, 2**21
+_MOST_PARAMETERS = 2**21
+LEAST_SAMPLES = 5_000  # below which 0.5.0 and 0.6.0 took the token
 _SPIKE = 1.2  # drawn weights stay near 1, and pretrained ones reach 2 or more
 
 
 def default_solver(run: TrainedRun) -> tuple[Literal["summed", "token"], str]:
     """Return the solver, and the reason as a clause that follows "since"."""
-    if run.topology.directed or len(run.topology.members) < 2:
+    if not token_can_walk(run):
         return "summed", "a token cannot walk this topology"
-    if len(run.data.store) < LEAST_SAMPLES:
-        return "token", f"the run has fewer than {LEAST_SAMPLES:,} samples"
     if run.model.size > _MOST_PARAMETERS:
         return "token", f"the model has more than {_MOST_PARAMETERS:,} parameters"
     if not _is_ordinary(run):
         return "token", "summed steps are untested on this kind of model or training"
     if not looks_untrained(run.untrained_model):
         return "token", "the initial weights look pretrained"
-    return "summed", "the initial weights look untrained and there are enough samples"
+    return "summed", "the initial weights look untrained"
+
+
+def token_can_walk(run: TrainedRun) -> bool:
+    """Return whether the topology is undirected, and has several peers."""
+    return not run.topology.directed and len(run.topology.members) > 1
 
 
 def looks_untrained(model: FlatModel) -> bool:
@@ -57,6 +61,13 @@ def _spike(weights: Tensor) -> float:
 def _is_ordinary(run: TrainedRun) -> bool:
     is_network = type(run.model) is FlatModel and not run.model.convex
     return is_network and run.config.local.known and not run.imported
+
+
+def was_summed_in_0_6(run: TrainedRun) -> bool:
+    """Return the choice of version 0.6.0, for further cases of its sweeps."""
+    if len(run.data.store) < LEAST_SAMPLES and token_can_walk(run):
+        return False
+    return default_solver(run)[0] == "summed"
 
 
 def was_summed_in_0_5(run: TrainedRun) -> bool:

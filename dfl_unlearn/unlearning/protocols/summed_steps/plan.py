@@ -1,7 +1,8 @@
 """How many summed steps a run takes, and on how many samples.
 
 All of this follows from the architecture, the settings, the topology and the numbers of
-stored samples. No sample and no trained model is read.
+stored samples. No sample and no trained model is read, nor what training has logged:
+under faults or early stopping, its bytes and time can depend on the forget set.
 """
 
 import math
@@ -11,12 +12,19 @@ from dataclasses import dataclass, replace
 import numpy as np
 from torch import nn
 
+from dfl_unlearn.engine.events.communication_cost import count_traffic
+from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
-from dfl_unlearn.engine.messages.simulated_time import simulated_unlearning_seconds
+from dfl_unlearn.engine.messages.simulated_time import (
+    TrainingClock,
+    sample_gradients_in_rounds,
+    simulated_unlearning_seconds,
+)
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.loop import samples_per_round
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.unlearning.chosen_options import UNCAPPED_STEPS
 from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     MATRICES,
     step_bytes,
@@ -28,11 +36,15 @@ EARLIER_STEPS = (
     "initial_sizes",
     "long_steps",
     "short_for_many_classes",
+    UNCAPPED_STEPS,
     "undivided_batch",
 )
 # Longer steps fit wrong labels, and cost a transformer several points.
 _REACH, _TRANSFORMER_REACH, _LONG_REACH = 1.8, 1.0, 2.5
 _OF_TIME, _OF_GRADIENTS = 0.3, 0.22  # the shares of retraining's costs to spend
+_CAP = 0.8  # of training's costs; retraining has fewer samples, and may cost less
+_FEWEST_STEPS = 20  # whatever they cost
+_TIMED_ROUNDS = 20  # from which the costs of all rounds are extrapolated
 _SHORT, _LONG = 20, 90  # the least steps after up to ``_USUAL`` steps of training
 _USUAL = {_SHORT: 300, _LONG: 600}
 _LEAST_BATCH = 128
@@ -45,28 +57,111 @@ _NORMS = nn.BatchNorm1d | nn.BatchNorm2d | nn.GroupNorm
 
 @dataclass(frozen=True, kw_only=True)
 class StepPlan:
-    """The number of steps, and their batch size."""
+    """The number of steps, their batch size, and in words what limits them."""
 
     steps: int
     batch_size: int
+    limit: str = ""
 
     @classmethod
     def of(cls, run: TrainedRun, root: int, earlier: Sequence[str] = ()) -> "StepPlan":
-        """Take as many steps as the costs allow, and at least as accuracy needs."""
-        gradients, algebra = gradient_budget(run), step_work(run.model)
-        samples = len(run.data.store)
-        in_time = _OF_TIME * run.config.rounds / max(1.0, _rounds_per_step(run, root))
-        in_gradients = gradients / (algebra + max(_LEAST_BATCH, 4 * algebra))
-        steps = max(least_steps(run, earlier), int(min(in_time, in_gradients)))
-        passes = float(_MOST_PASSES)
-        if run.config.local.augmented or "growing_passes" in earlier:
-            passes *= max(1.0, _steps_of_a_peer(run) / _USUAL[_LONG])
-        else:  # even the smallest batches must fit into these passes
-            steps = min(steps, max(_LONG, _MOST_PASSES * samples // _LEAST_BATCH))
-        each = gradients / steps
-        affordable = max(each - algebra, each / 2)
-        batch_size = min(affordable, min(1.0, passes / steps) * samples)
-        return cls(steps=steps, batch_size=max(_LEAST_BATCH, int(batch_size)))
+        """Take the steps that accuracy needs, unless they cost nearly as training."""
+        if UNCAPPED_STEPS in earlier:
+            return _aimed_plan(run, root, earlier, _most_passes(run, earlier))
+        if _has_embeddings(run.model):
+            # A step teaches only the rows of its batch, so neither limit suits them.
+            plan = _aimed_plan(run, root, earlier, math.inf)
+            return replace(plan, limit="not capped, since embeddings need many passes")
+        plan = _aimed_plan(run, root, earlier, _most_passes(run, earlier))
+        is_known = run.config.local.known and not run.imported
+        return _capped(plan, run, root) if is_known else plan
+
+
+def _aimed_plan(
+    run: TrainedRun, root: int, earlier: Sequence[str], passes: float
+) -> StepPlan:
+    """Take as many steps as the shares of the costs allow, and at least the least."""
+    gradients, algebra = gradient_budget(run), step_work(run.model)
+    samples = len(run.data.store)
+    in_time = _OF_TIME * run.config.rounds / max(1.0, _rounds_per_step(run, root))
+    in_gradients = gradients / (algebra + max(_LEAST_BATCH, 4 * algebra))
+    steps = max(least_steps(run, earlier), int(min(in_time, in_gradients)))
+    if not _passes_grow(run, earlier):  # even the smallest batches must fit into them
+        fewest = _LONG if UNCAPPED_STEPS in earlier else _FEWEST_STEPS
+        steps = int(min(steps, max(fewest, passes * samples / _LEAST_BATCH)))
+    each = gradients / steps
+    affordable = max(each - algebra, each / 2)
+    batch_size = min(affordable, min(1.0, passes / steps) * samples)
+    return StepPlan(steps=steps, batch_size=max(_LEAST_BATCH, int(batch_size)))
+
+
+def _capped(plan: StepPlan, run: TrainedRun, root: int) -> StepPlan:
+    """Spread a plan's samples over as many steps as the cap on each cost allows."""
+    stored, training = len(run.data.store), _training_costs(run)
+    algebra, (nbytes, seconds) = step_work(run.model), _step_costs(run, root)
+    # Peers compute their parts of a batch at once, so the largest part counts.
+    sample_seconds = run.data.sizes.max() / stored / NetworkClock.samples_per_s
+    prices = {  # of a step without samples, and of a sample
+        "gradients": (algebra, 1.0),
+        "bytes": (nbytes, 0.0),
+        "simulated time": (seconds, sample_seconds),
+    }
+
+    def batch_size(steps: int) -> int:
+        affordable = int(_CAP * training["gradients"] / steps - algebra)
+        spread = plan.steps * plan.batch_size // steps
+        return max(_LEAST_BATCH, min(spread, affordable, stored))
+
+    def exceeded(steps: int) -> list[str]:
+        return [
+            name
+            for name, (of_step, of_sample) in prices.items()
+            if steps * (of_step + batch_size(steps) * of_sample) > _CAP * training[name]
+        ]
+
+    steps, binding = plan.steps, list[str]()
+    while steps > _FEWEST_STEPS and (names := exceeded(steps)):
+        steps, binding = steps - 1, names
+    limit = ""
+    if names := exceeded(steps):
+        limit = f"the shortest plan, which exceeds {_share_of_training(names)}"
+    elif binding:
+        limit = f"capped at {_share_of_training(binding)}"
+    return StepPlan(steps=steps, batch_size=batch_size(steps), limit=limit)
+
+
+def _share_of_training(costs: Sequence[str]) -> str:
+    listed = " and ".join(filter(None, [", ".join(costs[:-1]), costs[-1]]))
+    return f"{100 * _CAP:.0f} % of training's {listed}"
+
+
+def _training_costs(run: TrainedRun) -> dict[str, float]:
+    """Return what training costs on all stored samples, without faults."""
+    # The default clock, since the run's must change no model.
+    config = replace(run.config, faults=FaultPlan(), clock=NetworkClock())
+    stored = replace(run.data, dropped=None, vacated=None)
+    setup = replace(run.setup, data=stored, config=config)
+    timed = min(config.rounds, _TIMED_ROUNDS)
+    costs = {
+        "gradients": sample_gradients_in_rounds(setup, range(timed)),
+        "bytes": count_traffic([(setup, 0, timed)]).bytes[-1:].sum(),
+        "simulated time": TrainingClock(setup).after(timed - 1),
+    }
+    return {k: float(x) * config.rounds / max(1, timed) for k, x in costs.items()}
+
+
+def _passes_grow(run: TrainedRun, earlier: Sequence[str]) -> bool:
+    return run.config.local.augmented or "growing_passes" in earlier
+
+
+def _most_passes(run: TrainedRun, earlier: Sequence[str]) -> float:
+    if not _passes_grow(run, earlier):
+        return _MOST_PASSES
+    return _MOST_PASSES * max(1.0, _steps_of_a_peer(run) / _USUAL[_LONG])
+
+
+def _has_embeddings(model: FlatModel) -> bool:
+    return any(isinstance(x, nn.Embedding | nn.EmbeddingBag) for x in _layers(model))
 
 
 def reach(model: FlatModel, earlier: Sequence[str]) -> float:
@@ -93,7 +188,8 @@ def gradient_budget(run: TrainedRun) -> float:
 
 def least_steps(run: TrainedRun, earlier: Sequence[str]) -> int:
     """Return a number that grows with the root of a peer's steps in training."""
-    is_easy = classifies_images(run) and _is_shallow(run.model)
+    is_easy = UNCAPPED_STEPS in earlier and classifies_images(run)
+    is_easy = is_easy and _is_shallow(run.model)
     if "short_for_many_classes" not in earlier:
         is_easy = is_easy and run.data.num_classes <= _FEW_CLASSES
     least = _SHORT if is_easy else _LONG
@@ -124,17 +220,23 @@ def _layers(model: FlatModel) -> list[nn.Module]:
     return [part for _, part in model.modules() if list(part.parameters(recurse=False))]
 
 
-def _rounds_per_step(run: TrainedRun, root: int) -> float:
-    """Return a step's time over a gossip round's, both without gradients."""
-    step, gossip = Transport(run.topology), Transport(run.topology)
-    algebra = np.zeros(run.topology.n)
+def _step_costs(run: TrainedRun, root: int) -> tuple[int, float]:
+    """Return the bytes and the seconds of a step, without its gradients."""
+    step, algebra = Transport(run.topology), np.zeros(run.topology.n)
     algebra[root] = step_work(run.model)
     step.work(algebra)
     send_step(step, run, root)
+    return step.log.nbytes, _seconds(step, run, root)
+
+
+def _rounds_per_step(run: TrainedRun, root: int) -> float:
+    """Return a step's time over a gossip round's, both without gradients."""
+    gossip = Transport(run.topology)
     gossip.exchange("model", run.model.size * run.config.item_size)
-    pace = NetworkClock().pace(run.topology.n, run.rng)  # the run's changes no model
-    ours, theirs = (
-        simulated_unlearning_seconds(each.log, pace, samples=0, requester=root)
-        for each in (step, gossip)
-    )
+    ours, theirs = _step_costs(run, root)[1], _seconds(gossip, run, root)
     return ours / theirs if theirs else 1.0
+
+
+def _seconds(transport: Transport, run: TrainedRun, root: int) -> float:
+    pace = NetworkClock().pace(run.topology.n, run.rng)  # the run's changes no model
+    return simulated_unlearning_seconds(transport.log, pace, samples=0, requester=root)
