@@ -47,6 +47,7 @@ ENTRIES |= {
     "method r2d": dfl.AtPeer.for_network("r2d"),
     "method retrain, clipped": at_peer("retrain"),
     "fast-retrain, summed": dfl.FastRetrain(solver="summed"),
+    "fast-retrain, token": dfl.FastRetrain(solver="token"),
     "rr-du, paper": replace(dfl.RrDu.preset("lamri2026"), hops=12),
 }
 # They take derivatives of the deterministic model, for curvature or importance...
@@ -137,7 +138,8 @@ def test_an_attempt_of_0_6_keeps_evaluation_mode(name):
     with algorithms_of(VERSION_0_6):
         earlier, passes = executed(name)
     assert None in passes
-    assert earlier.chosen["earlier_steps"] == ("evaluation_mode",)
+    uncapped = ("uncapped_steps",) if name == "fast-retrain, summed" else ()
+    assert earlier.chosen["earlier_steps"] == ("evaluation_mode", *uncapped)
     stated = replace(ENTRIES[name], **earlier.chosen)
     assert executed(name, protocol=stated)[1] == passes
     assert "earlier_steps" not in executed(name)[0].chosen

@@ -102,6 +102,32 @@ class FastRetrain(SupportAttributes):
     A ``ridge-head`` is solved in closed form at one peer, bitwise as by ``retrain``.
     A table's statistics forget as they do with ``retrain``.
 
+    **The default solver** of a network is ``summed``. It is ``token`` for more than
+    2,097,152 parameters, for initial weights that look pretrained, for a graph or
+    language model, for a convex model without ``l2``, and after training by foreign
+    code. Weights look pretrained if a matrix has a singular value above 1.2 times that
+    of independent entries; this test decides no certificate's status. On a directed
+    graph or with one peer, where no token can walk, the solver is always ``summed``.
+
+    **The plan of summed steps** reads the architecture, the settings, the topology, the
+    requester and the numbers of stored samples. The outcome's notes state it.
+
+    1. It aims at 22 % of training's gradients and 30 % of its simulated time, but at no
+       fewer than 90 steps. Beyond 600 steps of a peer in training, that number grows
+       with their square root. For an image classifier with up to ten classes and four
+       linear or convolutional layers, it is 20, and grows beyond 300. A batch has at
+       least 128 samples.
+    2. It stops after three passes over the data, since more would memorize wrong
+       labels. With crops or flips, the passes grow in proportion to a peer's steps
+       beyond 600.
+    3. It takes fewer steps, on larger batches, until it needs at most 80 % of
+       training's gradients, bytes and simulated time. These are computed without faults
+       and with the default ``NetworkClock``. Foreign training sets no such cap.
+    4. It never takes fewer than 20 steps, whatever 2 and 3 say.
+
+    A model that learns an ``nn.Embedding`` or ``nn.EmbeddingBag`` is exempt from 2 and
+    3, because a step teaches only the rows that its batch uses.
+
     Attributes:
         tolerance: The solver stops when the model is provably within this L2 distance
             of the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
@@ -109,8 +135,7 @@ class FastRetrain(SupportAttributes):
         solver: For a model that is not strongly convex. ``summed`` takes a few dozen
             orthogonalized steps on gradients that all peers sum; they destroy
             pretrained weights. ``token`` is the walk of ``rr-du`` without noise. None
-            chooses by the run (see docs/fast-retrain.md). A strongly convex model
-            always has the solver ``convex``.
+            chooses as above. A strongly convex model always has the solver ``convex``.
         sampler: For the token, as in ``RrDu``.
         subsampled_newton: For the solver ``convex``, as in ``NewtonFisher``.
         earlier_steps: Steps of earlier releases, which their stored attempts and sweeps

@@ -15,6 +15,7 @@ from dfl_unlearn import (
     FlatModel,
     ForgetRequest,
     LocalSteps,
+    NetworkClock,
     PeerData,
     SimulationConfig,
     commit_outcome,
@@ -23,6 +24,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn._core.settings_serialization import RELEASE
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
+from dfl_unlearn.engine.trainers.client_sampling import ClientSampling
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.algorithm_release import (
     VERSION_0_4,
@@ -38,8 +40,14 @@ from dfl_unlearn.unlearning.protocols.summed_steps.step_rule import (
     step_work,
 )
 from dfl_unlearn.unlearning.storage.attempt_folders import OutcomeFolder
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 SUMMED = FastRetrain(solver="summed")
+COSTS = {
+    "gradients": "gradient_evaluations",
+    "bytes": "payload_bytes",
+    "simulated time": "simulated_seconds",
+}
 UNCAPPED = ("uncapped_steps",)
 SIZES = [70, 31, 95, 44]
 REQUEST = ForgetRequest.samples(2, [0, 7, 94])
@@ -149,7 +157,7 @@ def test_the_default_takes_them_only_where_they_are_known_to_work(monkeypatch):
         replace(SUMMED, hops=9)
 
 
-def test_stored_attempts_keep_their_least_steps_whatever_they_cost():
+def test_other_models_and_longer_training_aim_at_more_steps():
     def steps(run, **changes):
         return plan.StepPlan.of(
             run.replaced(config=replace(CONFIG, **changes)), 2, UNCAPPED
@@ -195,6 +203,21 @@ def test_an_attempt_is_resumed_and_replayed_with_its_solver(
         assert outcome.state.params.equal(expected.state.params)
 
 
+@pytest.mark.long
+def test_an_attempt_of_0_6_replays_its_uncapped_steps(tmp_path):
+    memory = trained(nn.LayerNorm(8))
+    with algorithms_of(VERSION_0_6):
+        earlier = unlearn(memory.save(tmp_path), REQUEST, SUMMED, folder=tmp_path)
+    assert earlier.notes[1] == "plan: 90 steps of 128 samples"
+    commit_outcome(earlier)
+    (file,) = tmp_path.glob("outcomes/*/attempt.json")
+    attempt = json.loads(file.read_text())
+    file.write_text(json.dumps(attempt | {"chosen": {"solver": "summed"}}))
+    replayed = replay_request(memory, tmp_path, "r0")
+    assert replayed.state.params.equal(earlier.state.params)
+    assert unlearn(memory, REQUEST, SUMMED).notes[1].startswith("plan: 20 steps")
+
+
 def test_many_peers_do_not_raise_the_passes_that_memorize_wrong_labels():
     data = PeerData.load("digits", peers=40)
     config = replace(CONFIG, rounds=1, local=LocalSteps(steps=10, batch_size=32))
@@ -231,15 +254,85 @@ def test_the_outcome_names_the_solver_and_what_exceeds_training():
         "plan: 20 steps of 128 samples, the shortest plan, which exceeds 80 % of "
         "training's gradients, bytes and simulated time"
     )
-    for name, field in (
-        ("gradients", "gradient_evaluations"),
-        ("bytes", "payload_bytes"),
-        ("simulated time", "simulated_seconds"),
-    ):
+    for name, field in COSTS.items():
         ratio = getattr(outcome.cost, field) / getattr(full.cost, field)
         assert f"{ratio:,.2f} times the {name}" in excess
     longer = simulate("server", images(), run.model, replace(CONFIG, rounds=400))
     assert "cheaper" not in str(unlearn(longer, REQUEST, SUMMED))
+
+
+def many_samples(count=4800, factor=1):
+    """Unequal peers; ``factor`` scales the samples that ``REQUEST`` forgets."""
+    draws = torch.Generator().manual_seed(0)
+    inputs, labels = torch.randn(count, 256, generator=draws), torch.arange(count) % 3
+    sizes = [count * share // 24 for share in (5, 2, 7, 3, 4, 3)]
+    parts = list(zip(inputs.split(sizes), labels.split(sizes), strict=True))
+    parts[2][0][[0, 7, 94]] *= factor
+    return PeerData.from_tensors(parts, test=parts[0])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("topology", "settings", "binding"),
+    [
+        ("server", {"rounds": 30, "local": LocalSteps(epochs=1)}, "bytes"),
+        ("server", {"rounds": 60, "trainer": ClientSampling(fraction=0.5)}, "bytes"),
+        ("path", {"rounds": 120}, "simulated time"),
+        ("complete", {"rounds": 200, "local": LocalSteps(batch_size=8)}, "gradients"),
+    ],
+)
+def test_the_dearest_cost_ends_just_below_the_cap(topology, settings, binding):
+    config = replace(CONFIG, **{"local": LocalSteps(steps=4)} | settings)
+    run = simulate(topology, many_samples(), network(), config)
+    fast, full = (unlearn(run, REQUEST, x) for x in ("fast-retrain", "retrain"))
+    shares = {
+        name: getattr(fast.cost, field) / getattr(full.cost, field)
+        for name, field in COSTS.items()
+    }
+    assert 0.74 < shares[binding] == max(shares.values()) < 0.805
+    assert fast.notes[1].endswith(f"capped at 80 % of training's {binding}")
+    assert "cheaper" not in str(fast)
+
+
+@pytest.mark.long
+def test_the_cap_ignores_the_forget_set_the_clock_and_earlier_requests(tmp_path):
+    config = replace(CONFIG, rounds=30, local=LocalSteps(epochs=1, batch_size=100))
+    slow = replace(config, clock=NetworkClock(latency_s=9.0, speed_spread=1.0))
+    run = simulate("server", many_samples(), network(), config, folder=tmp_path)
+    other = simulate("server", many_samples(factor=-30), network(), slow)
+    one = unlearn(run, REQUEST, "fast-retrain", folder=tmp_path)
+    two = unlearn(other, REQUEST, "fast-retrain")
+    assert not run.state.params.equal(other.state.params)
+    assert one.state.params.equal(two.state.params)
+    planned = plan.StepPlan.of(run, 2)
+    assert planned.limit.startswith("capped")
+    assert load_outcomes(run)[0].notes[1].endswith(planned.limit)
+    fewer = run.data.without(run.resolved(ForgetRequest.whole_peer(2)))
+    assert plan.StepPlan.of(replace(run, data=fewer), 2) == planned
+
+
+def test_small_data_gets_three_passes_but_twenty_steps():
+    for count, expected in ((1440, (33, 130)), (480, (20, 128))):
+        planned = plan.StepPlan.of(planned_for(900, network(), many_samples(count)), 2)
+        assert (planned.steps, planned.batch_size) == expected
+
+
+@pytest.mark.parametrize("learned", [True, False])
+def test_learned_embeddings_get_more_passes_and_no_cap(learned):
+    words, labels = torch.arange(2400).view(-1, 2) % 50, torch.arange(1200) % 2
+    parts = list(zip(words.chunk(3), labels.chunk(3), strict=True))
+    table = nn.Embedding(50, 4).requires_grad_(learned)
+    run = simulate(
+        "server",
+        PeerData.from_tensors(parts, test=parts[0]),
+        nn.Sequential(table, nn.Flatten(), nn.Linear(8, 2)),
+        CONFIG,
+    )
+    run = run.replaced(config=replace(CONFIG, rounds=18, local=LocalSteps(epochs=4)))
+    planned = plan.StepPlan.of(run, 0)
+    passes = planned.steps * planned.batch_size / 1200
+    assert (planned.steps > 90, passes > 6) == (learned, learned)
+    assert planned.limit.startswith("not capped") == learned
 
 
 def test_a_transformer_takes_shorter_steps_except_in_stored_attempts():

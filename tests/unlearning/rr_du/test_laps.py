@@ -1,7 +1,7 @@
 """Where the default random walk cannot cover the network, the token takes laps."""
 
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise, permutations
 
 import networkx as nx
@@ -114,7 +114,9 @@ def test_a_configured_walk_stays_as_given(fields):
 
 @pytest.mark.matrix(cover=())
 @pytest.mark.long
-@pytest.mark.parametrize("protocol", [RrDu, FastRetrain])
+@pytest.mark.parametrize(
+    "protocol", [RrDu, partial(FastRetrain, solver="token")], ids=["rr-du", "fast"]
+)
 def test_a_note_counts_the_missed_peers_and_its_remedy_works(protocol, tmp_path):
     run = trained("ring", 60, model="mlp")
     short = unlearn(run, REQUEST, protocol(hops=40))

@@ -1,8 +1,8 @@
 """How many summed steps a run takes, and on how many samples.
 
 All of this follows from the architecture, the settings, the topology and the numbers of
-stored samples. No sample and no trained model is read, nor what training has logged:
-under faults or early stopping, its bytes and time can depend on the forget set.
+stored samples. No sample and no trained model is read, nor the costs that training has
+logged, which can depend on the forget set. ``FastRetrain`` states the rule.
 """
 
 import math
@@ -65,7 +65,7 @@ class StepPlan:
 
     @classmethod
     def of(cls, run: TrainedRun, root: int, earlier: Sequence[str] = ()) -> "StepPlan":
-        """Take the steps that accuracy needs, unless they cost nearly as training."""
+        """Take the steps that accuracy needs, within a share of training's costs."""
         if UNCAPPED_STEPS in earlier:
             return _aimed_plan(run, root, earlier, _most_passes(run, earlier))
         if _has_embeddings(run.model):
@@ -80,13 +80,13 @@ class StepPlan:
 def _aimed_plan(
     run: TrainedRun, root: int, earlier: Sequence[str], passes: float
 ) -> StepPlan:
-    """Take as many steps as the shares of the costs allow, and at least the least."""
+    """Spend the usual shares of the costs, or more where accuracy needs more steps."""
     gradients, algebra = gradient_budget(run), step_work(run.model)
     samples = len(run.data.store)
     in_time = _OF_TIME * run.config.rounds / max(1.0, _rounds_per_step(run, root))
     in_gradients = gradients / (algebra + max(_LEAST_BATCH, 4 * algebra))
     steps = max(least_steps(run, earlier), int(min(in_time, in_gradients)))
-    if not _passes_grow(run, earlier):  # even the smallest batches must fit into them
+    if not _passes_grow(run, earlier):  # the smallest batches must fit into the passes
         fewest = _LONG if UNCAPPED_STEPS in earlier else _FEWEST_STEPS
         steps = int(min(steps, max(fewest, passes * samples / _LEAST_BATCH)))
     each = gradients / steps
@@ -161,7 +161,10 @@ def _most_passes(run: TrainedRun, earlier: Sequence[str]) -> float:
 
 
 def _has_embeddings(model: FlatModel) -> bool:
-    return any(isinstance(x, nn.Embedding | nn.EmbeddingBag) for x in _layers(model))
+    """Return whether it learns a table of embeddings; a frozen one does not count."""
+    layers = dict(model.modules())
+    owners = (layers.get(name.rpartition(".")[0]) for name in model.segments)
+    return any(isinstance(x, nn.Embedding | nn.EmbeddingBag) for x in owners)
 
 
 def reach(model: FlatModel, earlier: Sequence[str]) -> float:
@@ -188,8 +191,7 @@ def gradient_budget(run: TrainedRun) -> float:
 
 def least_steps(run: TrainedRun, earlier: Sequence[str]) -> int:
     """Return a number that grows with the root of a peer's steps in training."""
-    is_easy = UNCAPPED_STEPS in earlier and classifies_images(run)
-    is_easy = is_easy and _is_shallow(run.model)
+    is_easy = classifies_images(run) and _is_shallow(run.model)
     if "short_for_many_classes" not in earlier:
         is_easy = is_easy and run.data.num_classes <= _FEW_CLASSES
     least = _SHORT if is_easy else _LONG
