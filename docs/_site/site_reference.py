@@ -3,7 +3,6 @@
 import inspect
 import re
 import textwrap
-from importlib import import_module
 from pathlib import Path
 
 import dfl_unlearn
@@ -11,9 +10,12 @@ import dfl_unlearn
 # Package -> its modules that are documented as a whole, besides its top-level names.
 MODULES = {
     "topology": (),
-    "data": ("data.batch",),
+    "data": ("data.batch", "data.formats.labelled_table"),
     "models": (),
     "accounting": (
+        "accounting.rdp",
+        "accounting.mechanisms",
+        "accounting.calibrate",
         "accounting.bounds.deletion_capacity",
         "accounting.bounds.rewind_sensitivity",
     ),
@@ -33,15 +35,25 @@ MODULES = {
     "graph": (
         "graph.datasets",
         "graph.inputs",
+        "graph.partition",
         "graph.training",
         "graph.forget",
         "graph.verify",
         "graph.pyg",
     ),
-    "language": ("language.models", "language.forget", "language.tiny"),
+    "language": (
+        "language.models",
+        "language.texts",
+        "language.text_files",
+        "language.forget",
+        "language.multimodal.loading",
+        "language.tiny",
+    ),
     "rng": (),
     "errors": ("errors",),
 }
+# Classes that inherit their exports, such as ``to_latex``.
+TABLES = ("ProtocolComparison", "BenchmarkResult")
 
 
 def write_reference(folder: Path) -> None:
@@ -65,7 +77,8 @@ def write_reference(folder: Path) -> None:
 
 
 def _package_page(package: str) -> str:
-    text = _first_line(import_module(f"dfl_unlearn.{package}")) + "\n\n"
+    is_listed = package in MODULES[package]  # its docstring then follows below
+    text = "" if is_listed else f".. automodule:: dfl_unlearn.{package}\n\n"
     names = [
         n for n, home in dfl_unlearn._HOMES.items() if home.split(".")[1] == package
     ]
@@ -86,7 +99,8 @@ def _about(name: str) -> str:
 def _described(name: str) -> str:
     value = getattr(dfl_unlearn, name)
     if inspect.isclass(value):
-        return f".. autoclass:: dfl_unlearn.{name}\n   :members:\n\n"
+        inherited = "   :inherited-members:\n" if name in TABLES else ""
+        return f".. autoclass:: dfl_unlearn.{name}\n   :members:\n{inherited}\n"
     if callable(value):
         return f".. autofunction:: dfl_unlearn.{name}\n\n"
     return (

@@ -21,7 +21,7 @@ from dfl_unlearn.engine.scoring.inference import row_blocks
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.refutation import (
@@ -45,7 +45,14 @@ def remaining_influence(view: EvaluationView) -> Tensor:
 
     It is ``twin-parameter-distance``, divided by its mean over the peers before the
     request. It can exceed 1, and is NaN if the forget set never had any influence.
-    Measuring trains once more, and repeats each protocol.
+    Measuring trains once more, and repeats each protocol. Peers that have left count in
+    neither mean, and the twin keeps a table's statistics. Twins stay in memory, about
+    1 GiB per process, and add nothing to the ledger.
+
+    The run's own training is first repeated up to its first checkpoint, and must give
+    the same bits. Earlier requests are repeated on both, which doubles the cost; the
+    value concerns the last. A protocol is repeated on the run too if it is a custom
+    one, if another version trained the run, or before its claim is refuted.
     """
     return _distances(view, _PARAMETERS, relative=True)
 
