@@ -28,7 +28,11 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.curvature.stored.ridge_integer_sums import RidgeCost, RidgeSums
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.algorithm_release import VERSION_0_5, active_release
+from dfl_unlearn.unlearning.algorithm_release import (
+    VERSION_0_5,
+    VERSION_0_6,
+    active_release,
+)
 from dfl_unlearn.unlearning.certificates.exact import certify_exact, retain_set_only
 from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.chosen_options import (
@@ -64,7 +68,9 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk_planning import (
 )
 from dfl_unlearn.unlearning.protocols.summed_steps.choice import (
     default_solver,
+    token_can_walk,
     was_summed_in_0_5,
+    was_summed_in_0_6,
 )
 from dfl_unlearn.unlearning.protocols.summed_steps.plan import EARLIER_STEPS, StepPlan
 from dfl_unlearn.unlearning.protocols.summed_steps.solver import train_by_summed_steps
@@ -96,6 +102,32 @@ class FastRetrain(SupportAttributes):
     A ``ridge-head`` is solved in closed form at one peer, bitwise as by ``retrain``.
     A table's statistics forget as they do with ``retrain``.
 
+    **The default solver** of a network is ``summed``. It is ``token`` for more than
+    2,097,152 parameters, for initial weights that look pretrained, for a graph or
+    language model, for a convex model without ``l2``, and after training by foreign
+    code. Weights look pretrained if a matrix has a singular value above 1.2 times that
+    of independent entries; this test decides no certificate's status. On a directed
+    graph or with one peer, where no token can walk, the solver is always ``summed``.
+
+    **The plan of summed steps** reads the architecture, the settings, the topology, the
+    requester and the numbers of stored samples. The outcome's notes state it.
+
+    1. It aims at 22 % of training's gradients and 30 % of its simulated time, but at no
+       fewer than 90 steps. Beyond 600 steps of a peer in training, that number grows
+       with their square root. For an image classifier with up to ten classes and four
+       linear or convolutional layers, it is 20, and grows beyond 300. A batch has at
+       least 128 samples.
+    2. It stops after three passes over the data, since more would memorize wrong
+       labels. With crops or flips, the passes grow in proportion to a peer's steps
+       beyond 600.
+    3. It takes fewer steps, on larger batches, until it needs at most 80 % of
+       training's gradients, bytes and simulated time. These are computed without faults
+       and with the default ``NetworkClock``. Foreign training sets no such cap.
+    4. It never takes fewer than 20 steps, whatever 2 and 3 say.
+
+    A model that learns an ``nn.Embedding`` or ``nn.EmbeddingBag`` is exempt from 2 and
+    3, because a step teaches only the rows that its batch uses.
+
     Attributes:
         tolerance: The solver stops when the model is provably within this L2 distance
             of the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
@@ -103,8 +135,7 @@ class FastRetrain(SupportAttributes):
         solver: For a model that is not strongly convex. ``summed`` takes a few dozen
             orthogonalized steps on gradients that all peers sum; they destroy
             pretrained weights. ``token`` is the walk of ``rr-du`` without noise. None
-            chooses by the run (see docs/fast-retrain.md). A strongly convex model
-            always has the solver ``convex``.
+            chooses as above. A strongly convex model always has the solver ``convex``.
         sampler: For the token, as in ``RrDu``.
         subsampled_newton: For the solver ``convex``, as in ``NewtonFisher``.
         earlier_steps: Steps of earlier releases, which their stored attempts and sweeps
@@ -175,11 +206,12 @@ class FastRetrain(SupportAttributes):
                 **chosen_earlier_steps(self.earlier_steps, _SOLVER_STEPS, run),
             }
         solver = self.solver or ("token" if self.hops else None)
-        if solver is None and active_release() > VERSION_0_5:
+        if solver is None and active_release() > VERSION_0_6:
             solver, _ = default_solver(run)
         elif solver is None:
-            was_summed = active_release() == VERSION_0_5 and was_summed_in_0_5(run)
-            solver = "summed" if was_summed else "token"
+            rules = {VERSION_0_5: was_summed_in_0_5, VERSION_0_6: was_summed_in_0_6}
+            was_summed = rules.get(active_release())
+            solver = "summed" if was_summed and was_summed(run) else "token"
         options: dict[str, Any] = {"solver": solver}
         possible: tuple[str, ...] = (*EARLIER_STEPS, EVALUATION_MODE)
         if solver == "token":
@@ -207,9 +239,8 @@ class FastRetrain(SupportAttributes):
                 "solver: must be 'summed' or 'token' for a model that is not strongly "
                 "convex, got 'convex'; leave it out"
             )
-        network = run.topology
-        if solver == "token" and (network.directed or len(network.members) < 2):
-            got = "a directed one" if network.directed else "one peer"
+        if solver == "token" and not token_can_walk(run):
+            got = "a directed one" if run.topology.directed else "one peer"
             raise UnsupportedRequestError(
                 "topology: must be undirected with at least 2 peers for fast-retrain "
                 f"with a token, got {got}; use retrain, or solver='summed'"
@@ -229,9 +260,8 @@ class FastRetrain(SupportAttributes):
         else:
             fit = _fit_with_present_peers(peers, fitting)
         solver = f"solver {protocol.solver}: {fit[0]}, {protocol._reason(run)}"
-        outcome = peers.outcome(
-            certificate=_certificate(run, request, fit), notes=[solver]
-        )
+        peers.notes.insert(0, solver)
+        outcome = peers.outcome(certificate=_certificate(run, request, fit))
         cost = add_communication_cost(outcome.cost, outcome.messages, run, peers.root)
         excess = excess_over_training_notes(cost, replace(run, data=peers.retain))
         return replace(outcome, notes=(*outcome.notes, *excess))
@@ -328,6 +358,10 @@ def _fit_summed_steps(protocol: FastRetrain, peers: ProtocolContext) -> _Fit:
     run, request = peers.run, peers.request
     plan = StepPlan.of(run, peers.root, protocol.earlier_steps)
     peers.adopt(train_by_summed_steps(peers, plan, protocol.earlier_steps))
+    limit = plan.limit and f", {plan.limit}"
+    peers.notes.append(
+        f"plan: {plan.steps} steps of {plan.batch_size:,} samples{limit}"
+    )
     method = f"{plan.steps} summed steps from the initial parameters"
     return method, peers.original.conditions(request, steps=False)
 
