@@ -177,6 +177,7 @@ class FlatModel:
             breaking, such as linear ones.
         rows_at_a_time: Largest number of samples per forward pass where memory matters.
         reads_texts: Whether inputs represent documents, as in ``language``.
+        generates: Whether it is an ``ImageGenerator``, whose labels are inputs.
         cpu_only: Name of the model family in the error that rejects a GPU; "" if GPUs
             are supported.
         jacobian_bound: Public bound on the norm of the Jacobian of the outputs, which
@@ -206,6 +207,7 @@ class FlatModel:
     _linear = False  # one linear layer with ``label_loss``
     label_loss: KnownLoss | None = None
     reads_texts = False
+    generates = False
     accumulates = False  # whether training splits a batch by ``rows_at_a_time``
     keeps_start = False  # whether runs begin at ``start`` although ``init`` draws
     cpu_only = ""
@@ -755,10 +757,10 @@ class FlatModel:
         inputs, labels = _inputs_and_labels(batch)
         if len(inputs) < self.least_batch and dropout_generator() is not None:
             return 0 * like.sum()
-        outputs = self._outputs(
-            named, as_float_inputs(inputs.to(like.device), like.dtype)
-        )
-        return self.module_batch_loss(outputs, labels.to(like.device))
+        features = as_float_inputs(inputs.to(like.device), like.dtype)
+        labels = labels.to(like.device)
+        outputs = self._outputs(named, self.module_inputs(features, labels))
+        return self.module_batch_loss(outputs, labels)
 
     def features(self, params: Tensor, inputs: Tensor) -> Tensor:
         """Return the input of the feature layer, one vector per sample.
@@ -939,7 +941,12 @@ class FlatModel:
         Raises:
             InvalidArgumentError: If a custom loss does not return ``(B,)``.
         """
-        return self._losses(self._outputs(named, features), labels)
+        outputs = self._outputs(named, self.module_inputs(features, labels))
+        return self._losses(outputs, labels)
+
+    def module_inputs(self, features: Tensor, labels: Tensor) -> Tensor:
+        """Return what the module receives when a loss is computed."""
+        return features
 
     def standalone(self, like: Tensor) -> nn.Module:
         """Return a copy of the module, for many calls with the same parameters.
