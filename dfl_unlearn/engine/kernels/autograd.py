@@ -111,6 +111,7 @@ class ModuleGradient:
         dtype = torch.float32 if model.only_float32 else row.dtype
         for name, value in model.statistics.read(self._named, dtype).items():
             self._statistics[name].data = value
+        x = model.module_inputs(x, y)
         if self._reduced is None:
             outputs = self._outputs(x)
         else:
