@@ -37,6 +37,7 @@ _TOPICS = {
     },
     "Models": {
         "FlatModel": "dfl_unlearn.models.flat",
+        "ImageGenerator": "dfl_unlearn.models.image_generator",
         "zoo": "dfl_unlearn.models.zoo",
         "linearized": "dfl_unlearn.models.linearize",
         "train_ordinary": "dfl_unlearn.unlearning.train_from_linearized",
@@ -210,6 +211,7 @@ __all__ = [  # noqa: RUF022
     "Trigger",
     # Models
     "FlatModel",
+    "ImageGenerator",
     "zoo",
     "linearized",
     "train_ordinary",
@@ -418,6 +420,7 @@ if TYPE_CHECKING:
         serve,
     )
     from dfl_unlearn.models.flat import FlatModel
+    from dfl_unlearn.models.image_generator import ImageGenerator
     from dfl_unlearn.models.linearize import linearized
     from dfl_unlearn.models.zoo import models as zoo
     from dfl_unlearn.reporting.plots import plot, save_figures

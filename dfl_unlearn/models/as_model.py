@@ -109,8 +109,11 @@ def _fitted_to_data(
             num_classes=data.num_classes,
             **extractor_defaults(given, data),
         )
-        if labels.ndim == 1:
+        if labels.ndim == 1 and not given.generates:
             return given
+    if isinstance(given, FlatModel) and given.generates:
+        given.check_data(inputs, data.num_classes, labels)
+        return given
     _reject_standardized_indices(given, data)
     plain = isinstance(given, nn.Module)
     if isinstance(given, nn.Module):

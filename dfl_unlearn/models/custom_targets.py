@@ -41,7 +41,9 @@ def own_scores(
         labels.to(params.device).split(SCORED_TOGETHER),
     )
     scores = [
-        _batch_scores(score, model, model.outputs(row, x), y)
+        -model.sample_losses(row, (x, y)).double()
+        if model.generates
+        else _batch_scores(score, model, model.outputs(row, x), y)
         for row in params
         for x, y in zip(*batches, strict=True)
     ]

@@ -51,6 +51,7 @@ models: Registry[FlatModel] = _ModelRegistry(
     "models",
     packages=(
         "dfl_unlearn.models.huber_network",
+        "dfl_unlearn.models.image_generator",
         "dfl_unlearn.models.resnet",
         "dfl_unlearn.models.ridge",
     ),

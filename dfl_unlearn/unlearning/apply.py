@@ -462,7 +462,7 @@ class _UnlearningAttempt:
         run = visible_to(protocol, run)
         if support_of(protocol).reads is None and has_plain_settings(protocol):
             run = WatchedRun.of(run)
-        chosen = completed_options(protocol, self.chosen, run)
+        chosen = completed_options(protocol, self.chosen, run, self.request)
         executed = with_options(protocol, chosen)
         began = read_work_clock()
         with limited_threads(run.config.threads), phase(label_of(protocol)):

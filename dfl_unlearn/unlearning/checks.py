@@ -28,6 +28,7 @@ from dfl_unlearn.unlearning.compatibility import (
     check_training_supported,
 )
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
+from dfl_unlearn.unlearning.generators import check_generator_supported
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_owners_present,
 )
@@ -55,6 +56,7 @@ def check_before_training(
     model.without(request)
     check_training_supported(config, protocol, name)
     check_statistics_supported(model, protocol, name)
+    check_generator_supported(model, protocol, name)
     run_check(protocol, "check_network", topology, request)
     run_check(protocol, "check_model", model, num_classes)
 
@@ -74,6 +76,7 @@ def check_attempt(
         )
     check_training_supported(run.config, protocol, name)
     check_statistics_supported(run.model, protocol, name)
+    check_generator_supported(run.model, protocol, name)
     check_trained_with_dp(run.config, protocol, name)
     recorded = run.record.plan.parts if run.record is not None else frozenset()
     missing, held = (

@@ -10,6 +10,7 @@ from dataclasses import fields
 from typing import Any, TypeVar, cast
 
 from dfl_unlearn._core import validate
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run_events import request_rounds
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.unlearning.algorithm_release import (
@@ -117,17 +118,21 @@ def check_earlier_steps(stated: tuple[str, ...], possible: tuple[str, ...]) -> N
         validate.one_of(possible, earlier_steps=name)
 
 
-def choose_options(protocol: object, run: TrainedRun) -> dict[str, Any]:
-    """Return a protocol's ``chosen_options``; none if it lacks that method."""
+def choose_options(
+    protocol: object, run: TrainedRun, request: ForgetRequest | None = None
+) -> dict[str, Any]:
+    """Return a protocol's ``chosen_options``, and any that it chooses for a request."""
     choose = optional_method(protocol, "chosen_options")
-    return {} if choose is None else dict(choose(run))
+    options = {} if choose is None else dict(choose(run))
+    choose = optional_method(protocol, "chosen_for_request")
+    return options | choose(run, request) if choose and request else options
 
 
 def completed_options(
-    protocol: object, stored: Mapping[str, Any], run: TrainedRun
+    protocol: object, stored: Mapping[str, Any], run: TrainedRun, request: ForgetRequest
 ) -> dict[str, Any]:
     """Return an attempt's stored options, and those that its release did not store."""
-    chosen = choose_options(with_options(protocol, stored), run)
+    chosen = choose_options(with_options(protocol, stored), run, request)
     options = {**chosen, **stored}
     if active_release() <= VERSION_0_5 and chosen.get("solver") == "convex":
         options["solver"] = "convex"  # it stored a network's solver for any model
@@ -135,13 +140,19 @@ def completed_options(
 
 
 def with_options(protocol: P, options: Mapping[str, Any]) -> P:
-    """Return a validated copy with other fields; a subclass keeps its attributes."""
+    """Return a validated copy with other fields; a subclass keeps its attributes.
+
+    A key such as ``method.epochs`` names a field of a field.
+    """
     if not options:
         return protocol
     names = tuple(each.name for each in fields(cast(Any, protocol)))
     changed = copy.copy(protocol)
-    for name, value in options.items():
+    for key, value in options.items():
+        name, _, inner = key.partition(".")
         validate.one_of(names, chosen_options=name)
+        if inner:
+            value = with_options(getattr(changed, name), {inner: value})
         object.__setattr__(changed, name, value)
     if check := getattr(changed, "__post_init__", None):
         check()

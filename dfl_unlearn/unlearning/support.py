@@ -12,7 +12,12 @@ from dfl_unlearn.errors import UnsupportedRequestError
 
 Check = Literal["check", "check_model", "check_network", "check_training"]
 Query = Literal[
-    "chosen_options", "held", "predicted_shift", "stronger_setting", "why_not"
+    "chosen_for_request",
+    "chosen_options",
+    "held",
+    "predicted_shift",
+    "stronger_setting",
+    "why_not",
 ]
 
 

@@ -42,14 +42,15 @@ def run_page(
         view, split=bool(opening)
     )
     guarantees = certificates.guarantees_section(view)
+    pictures = unlearning.pictures_section(view)
     forgetting = unlearning.unlearning_section(view)
     if opening:
         comparison = headline_and_comparison.result_section(view)
-        first = [*opening, spread, comparison, forgetting, guarantees]
+        first = [*opening, spread, comparison, pictures, forgetting, guarantees]
         first += [*after_comparison, curves]
     else:
         first = [headline_and_comparison.result_header(view), *after_comparison]
-        first += [spread, forgetting]
+        first += [pictures, spread, forgetting]
     sections = (
         *first,
         request_and_metrics.graph_verification_section(view),

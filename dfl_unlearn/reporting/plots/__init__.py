@@ -68,7 +68,7 @@ def plot(
             ``influence-heatmap``, ``influence-front``, ``accuracy``, ``consensus``,
             ``accuracy-bytes``, ``methods``, ``dilution``, ``pairwise-epsilon``,
             ``requests``, ``unlearning`` (each peer's ``metric`` before and after each
-            protocol), or a custom registered plot.
+            protocol), ``pictures`` (of an image generator), or a custom plot.
             For a sweep: ``comparison``, ``recovery``, ``lines``, ``heat``,
             ``gap-cost``, ``privacy-utility`` or ``front-against-gap``. None selects a
             default.

@@ -49,6 +49,7 @@ _USES = {
     "influence-front": ("peer", "mode"),
     "pairwise-epsilon": ("peer", "mode"),
     "dilution": ("peer", "protocols"),
+    "pictures": ("peer", "protocols"),
 }
 _OTHERS_USE = ("protocols",)
 APP_PLOTS = ("topology", "influence-hops", "influence-heatmap")

@@ -40,7 +40,7 @@ from dfl_unlearn.reporting.results.figure_data.unlearning import (
     unlearning_panels,
 )
 from dfl_unlearn.reporting.results.run_view import ResultsView
-from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, TRIGGER
+from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, DRAWN, TRIGGER
 
 _NO_VALUE = "#c4c9d1"
 _TWO_SIDED = LinearSegmentedColormap.from_list(
@@ -89,8 +89,8 @@ class MetricScale:
         finite = values[np.isfinite(values)]
         low, high = (finite.min(), finite.max()) if len(finite) else (0.0, 1.0)
         colours, norm = INFLUENCE, Normalize
-        if column.metric in (TRIGGER, CLASS, "contains"):  # pale must mean forgotten
-            low = 0.0
+        if column.metric in (TRIGGER, CLASS, DRAWN, "contains"):
+            low = 0.0  # pale must mean forgotten
         if column.metric.startswith("mia-") and column.metric.endswith("-auc"):
             # An attack learns something on either side of retraining's value.
             ranges = chance_of_attack(column.metric, panels)

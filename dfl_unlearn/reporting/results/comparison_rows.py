@@ -48,7 +48,13 @@ from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.tracing.spread_scores import FRONT_TIME
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.cost import LOWER_BOUND, LOWER_BOUND_REASON, TIME, Cost
-from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, CLEAR_DROP, TRIGGER
+from dfl_unlearn.unlearning.summary.forgetting_note import (
+    CLASS,
+    CLEAR_DROP,
+    DRAWN,
+    FRECHET,
+    TRIGGER,
+)
 from dfl_unlearn.unlearning.summary.printed_names import with_method_names
 
 Scores = Mapping[str, float]
@@ -199,6 +205,17 @@ _METRICS = (
         CLASS,
         "forgotten-class accuracy",
         "accuracy on the test samples of the forgotten class",
+    ),
+    Column(
+        DRAWN,
+        "forgotten class drawn",
+        "share of the images requested for the forgotten class that show it",
+    ),
+    Column(
+        FRECHET,
+        "retain Fréchet",
+        "distance of generated to real images of the retain set (lower is better)",
+        "",
     ),
     *(Column(name, title, meaning, "") for name, (title, meaning) in _GRADED.items()),
     *(

@@ -35,7 +35,12 @@ from dfl_unlearn.reporting.results.table_notes import join_names, select_notes
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
 from dfl_unlearn.reporting.results.trial import Trial
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
-from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, TRIGGER
+from dfl_unlearn.unlearning.summary.forgetting_note import (
+    CLASS,
+    DRAWN,
+    FRECHET,
+    TRIGGER,
+)
 
 MOST_NAMED = 5
 """Maximum number of protocols that a headline names; beyond it, a range is given."""
@@ -114,6 +119,7 @@ class ComparisonTable:
         start = {
             TRIGGER: f"the backdoor's attack success rate was {before}",
             CLASS: f"test accuracy on {gone} was {before}",
+            DRAWN: f"{before} of the images requested for {gone} showed it",
         }.get(column.metric, f"{column.title} was {before}")
         if column.metric in FACTS:
             start = f"the share of {start}"
@@ -134,11 +140,14 @@ def comparison_tables(
     view: ResultsView, *, also: Sequence[str] = ()
 ) -> tuple[ComparisonTable, ...]:
     """Return one table per forget request; the rows have the metrics ``also`` too."""
-    scores = (f"{part}-{view.run.score}" for part in ("forget", "test", "retain"))
+    forget_score, *scores = (
+        f"{part}-{view.run.score}" for part in ("forget", "test", "retain")
+    )
     graded = GRADED if lacks_values(view.run.model) else ()
+    forgetting = (TRIGGER, CLASS, DRAWN, *graded, *FACTS, forget_score)
     columns = {
         name: Column.of(name, info_of(metrics.get(name)).unit)
-        for name in (TRIGGER, CLASS, *graded, *FACTS, *scores, *view.shown_metrics)
+        for name in (*forgetting, FRECHET, *scores, *view.shown_metrics)
         if name in view.shown_metrics or metrics.is_built_in(name)
     }
     if graded:

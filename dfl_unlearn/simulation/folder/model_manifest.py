@@ -74,7 +74,8 @@ def write_initial_params(folder: RunFolder, model: FlatModel) -> str | None:
 def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
     """Return the tensors that a recipe lacks; empty for a random initialization."""
     start: dict[str, Tensor] = {}
-    if type(model) in (FlatModel, LinearizedModel) and model.start is not None:
+    is_stored = type(model) in (FlatModel, LinearizedModel) or model.generates
+    if is_stored and model.start is not None:
         start["params"] = model.start
         origin = implied_weight_provenance(model.condition)
         if (
@@ -264,7 +265,7 @@ def _encode_origin(origin: Origin) -> Tensor:
 
 
 def _is_custom_module(model: FlatModel) -> bool:
-    return type(model) is FlatModel and model.recipe is None
+    return (type(model) is FlatModel or model.generates) and model.recipe is None
 
 
 def _build_from_recipe(recipe: Mapping[str, Any] | None) -> FlatModel:

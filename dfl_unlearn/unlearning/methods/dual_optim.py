@@ -98,6 +98,14 @@ class DualOptim:
         "forget_optimizer": replace(_default_adamw(), learning_rate=0.006),
         "retain_optimizer": replace(_default_sgd(), learning_rate=0.03),
     }
+    generator_settings: ClassVar[Mapping[str, Any]] = {
+        "forget_optimizer.kind": "adam",
+        "forget_optimizer.learning_rate": 0.003,
+        "forget_optimizer.weight_decay": 0.0,
+        "retain_optimizer.kind": "adam",
+        "retain_optimizer.learning_rate": 0.003,
+        "retain_optimizer.weight_decay": 0.0,
+    }
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters, and build ``base`` if it is a name."""

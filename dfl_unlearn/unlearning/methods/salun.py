@@ -50,6 +50,8 @@ class SalUn(SharedOptimizerMethod):
         optimizer: The optimizer of both forget and retain steps.
         forget_learning_rate: Learning rate of forget steps; None uses the optimizer's.
         lr_schedule: ``constant``, or ``cosine`` for both learning rates.
+        target_classes: For an image generator, as in ``RandomLabel``.
+        earlier_classes: Likewise.
     """
 
     ratio: float = 0.5
@@ -64,9 +66,12 @@ class SalUn(SharedOptimizerMethod):
     )
     forget_learning_rate: float | None = None
     lr_schedule: LrSchedule = "constant"
+    target_classes: tuple[int, ...] = ()
+    earlier_classes: tuple[int, ...] = ()
 
     uses: ClassVar[frozenset[TaskPart]] = RandomLabel.uses | {"forget_labels"}
     network_settings: ClassVar[Mapping[str, Any]] = RandomLabel.network_settings
+    generator_settings: ClassVar[Mapping[str, Any]] = RandomLabel.generator_settings
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
@@ -95,6 +100,8 @@ class SalUn(SharedOptimizerMethod):
             optimizer=self.optimizer,
             forget_learning_rate=self.forget_learning_rate,
             lr_schedule=self.lr_schedule,
+            target_classes=self.target_classes,
+            earlier_classes=self.earlier_classes,
         )
 
     def objectives(self, work: LocalWork) -> Objectives:
@@ -124,6 +131,6 @@ def _mean_gradient(work: LocalWork, data: TensorBatch, size: int | None) -> Tens
     """
     total = torch.zeros_like(work.task.params)
     for batch in work.batches(data, size):
-        losses = work.model.named_sample_losses(work.leaves, batch)  # evaluation mode
+        losses = work.saliency_losses(batch)
         total += work.gradient(losses.sum(), len(batch))
     return total / len(data)

@@ -96,6 +96,14 @@ class SfRon(SharedOptimizerMethod):
         "iterations": 10,
         "forget_every": 1,
     }
+    generator_settings: ClassVar[Mapping[str, Any]] = {
+        "optimizer.learning_rate": 0.003,
+        "alpha": 0.1,
+        "iterations": 30,
+        "batch_size": 32,
+        "forget_batch_size": 32,
+    }
+    ascends: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
@@ -166,7 +174,7 @@ def _batch_fisher_diagonal(
     """
     total, count = torch.zeros_like(work.task.params), 0
     for batch in work.batches(data, size, draw=draw):
-        losses = work.model.named_sample_losses(work.leaves, batch)  # evaluation mode
+        losses = work.saliency_losses(batch)
         total += work.gradient(losses.mean(), len(batch)).square()
         count += 1
     return total / max(1, count)

@@ -176,14 +176,14 @@ def only(
 ) -> LocalTask[TensorBatch]:
     """Restrict a task to the parts that a method declares in ``uses``.
 
-    Hidden labels are -1, or NaN in a regression.
+    Hidden labels are -1, or NaN in a regression. A generator's labels are its inputs.
     """
     allowed = task.allowed & uses
 
     def shown(batch: TensorBatch | None, name: str) -> TensorBatch | None:
         if batch is None or f"{name}_inputs" not in allowed:
             return None
-        if f"{name}_labels" in allowed:
+        if f"{name}_labels" in allowed or task.model.generates:
             return batch
         hidden = torch.nan if batch.is_regression else -1
         return TensorBatch(batch.inputs, torch.full_like(batch.labels, hidden))

@@ -132,6 +132,12 @@ class LocalWork:
         with self.training_mode():
             return self.model.named_sample_losses(self.leaves, batch)
 
+    def saliency_losses(self, batch: TensorBatch) -> Tensor:
+        """Return ``losses`` in evaluation mode, except for an image generator."""
+        if self.model.generates:
+            return self.losses(batch)
+        return self.model.named_sample_losses(self.leaves, batch)
+
     def features(self, inputs: Tensor) -> Tensor:
         """Return the input of the feature layer, with its graph: ``(B, d)``."""
         with self.training_mode("features"):

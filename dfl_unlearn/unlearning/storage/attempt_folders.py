@@ -116,7 +116,7 @@ class OutcomeFolder:
             arithmetic = {PLATFORMS: [this_platform(run.info)], KERNELS: True}
             version = {"format": ATTEMPT_FORMAT, ALGORITHMS: active_release()}
             attempt = wanted | arithmetic | version
-            if chosen := choose_options(protocol, run):
+            if chosen := choose_options(protocol, run, request):
                 attempt[CHOSEN] = chosen
             if run.data.preprocessing is not None:
                 marks = forgotten_samples_entry(run.data)

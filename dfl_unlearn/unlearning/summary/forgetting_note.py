@@ -9,9 +9,11 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 
 TRIGGER = "attack-success"
 CLASS = "test-accuracy-gone"
+DRAWN, FRECHET = "forget-drawn", "retain-frechet"
 TITLES = {
     TRIGGER: "attack success rate",
     CLASS: "forgotten-class accuracy",
+    DRAWN: "forgotten class drawn",
     "forget-accuracy": "forget accuracy",
     "forget-metric": "forget metric",
     "forget-mse": "forget MSE",
@@ -24,7 +26,7 @@ AT_OWNER = "weak-forgetting-at-owner"
 CLEAR_DROP = 0.05
 """The least effect of retraining on a fraction that counts as a signal."""
 
-_FRACTIONS = (TRIGGER, CLASS, "forget-accuracy")
+_FRACTIONS = (TRIGGER, CLASS, DRAWN, "forget-accuracy")
 _ERRORS = ("forget-loss", "forget-mse")
 _LITTLE = 0.1  # of the change that retraining makes
 _ENOUGH = 0.5
@@ -162,4 +164,7 @@ def clearly_changed(metric: str, before: float, again: float, samples: float) ->
 
 def _has_too_few(metric: str, samples: float) -> bool:
     """Return whether chance can explain this score; a text's loss has many tokens."""
-    return metric not in (TRIGGER, CLASS, "forget-loss") and samples < _CLEAR_SAMPLES
+    return (
+        metric not in (TRIGGER, CLASS, DRAWN, "forget-loss")
+        and samples < _CLEAR_SAMPLES
+    )

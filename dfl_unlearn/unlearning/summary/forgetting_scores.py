@@ -9,6 +9,7 @@ from functools import cached_property
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from dfl_unlearn._core.array_types import Floats
 from dfl_unlearn._core.peer_names import format_peer
@@ -23,6 +24,8 @@ from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_scores
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.graph_interface import ModelOnGraph
+from dfl_unlearn.models.image_generator import ImageGenerator
+from dfl_unlearn.models.image_judge import Judge
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.recovery_curve import (
     MOST_PEERS,
@@ -31,6 +34,7 @@ from dfl_unlearn.unlearning.recovery_curve import (
     triggered_samples,
 )
 from dfl_unlearn.unlearning.summary.forgetting_note import (
+    DRAWN,
     TITLES,
     TRIGGER,
     clearly_changed,
@@ -114,6 +118,14 @@ class ForgettingScores:
         poisoned = run.score == "accuracy" and forgets_poison(run.data, outcome.request)
         if poisoned and triggered_samples(run.data, 1) is not None:
             self._metric = TRIGGER
+        if run.model.generates and len(self._classes_gone):
+            self._metric = DRAWN
+
+    @cached_property
+    def _classes_gone(self) -> NDArray[np.int64]:
+        data = self._outcome.run.data
+        labels = data.store.labels.numpy()[self._forgotten]
+        return np.intersect1d(labels, data.vanished_classes(self._forgotten))
 
     def line(self) -> dict[str, str]:
         """Return the summary's line by its heading."""
@@ -126,7 +138,9 @@ class ForgettingScores:
             text += f", retrained {means['reference']:.4f}"
         samples = len(self._samples(self._outcome.run.data))
         peers = len(self._peers)
-        if samples == self._size or peers < len(self._outcome.members):
+        if self._metric == DRAWN:
+            text += f" (on {peers} peers)" * (peers < len(self._outcome.members))
+        elif samples == self._size or peers < len(self._outcome.members):
             text += f" (on {samples:,} samples and {peers} peers)"
         if unjudged := self.why_unjudged():
             unjudged = f"; not judged {unjudged}"
@@ -153,7 +167,9 @@ class ForgettingScores:
             return ""
         # Other estimates of retraining can reveal a failure, but confirm no success.
         is_known = (
-            outcome.reference is not None or self._metric == TRIGGER or self._is_class
+            outcome.reference is not None
+            or self._metric in (TRIGGER, DRAWN)
+            or self._is_class
         )
         groups = [self._peers, *([owner] for owner in self._owners)] if is_known else []
         samples = int(self._forgotten.sum())
@@ -178,7 +194,7 @@ class ForgettingScores:
 
     @cached_property
     def _worst_owners(self) -> list[int]:
-        is_error = self._outcome.run.score in ("mse", "loss")
+        is_error = self._metric in ("forget-mse", "forget-loss")
         after = self._scores["after"].tolist()
         return sorted(self._owners, key=after.__getitem__, reverse=not is_error)
 
@@ -226,6 +242,8 @@ class ForgettingScores:
             clean = stratified(data.test, others, self._size)
             targets = torch.full_like(clean.labels, data.backdoor.target)
             return self._score(run, TensorBatch(clean.inputs, targets))
+        if self._metric == DRAWN:
+            return 0.0
         if run.score not in ("accuracy", "mse") or data.label_columns:
             return math.nan
         if self._is_class:
@@ -251,6 +269,15 @@ class ForgettingScores:
             samples = self._samples(scaled_like(run.data, source.data))
         params = personalized_params(source.state.params, source.personal)
         peers = sorted({*self._peers, *self._owners})
+        by_peer = np.full(run.data.n, math.nan)
+        if self._metric == DRAWN:
+            assert isinstance(run.model, ImageGenerator)
+            with limited_threads(run.config.threads):
+                judge = Judge.of(run.model, run.data)
+                by_peer[peers] = [
+                    judge.drawn(x, self._classes_gone) for x in params[peers]
+                ]
+            return by_peer
         groups = [(run.model, params[peers])]
         if peers_with_operators(source.personal):
             groups = [
@@ -260,6 +287,5 @@ class ForgettingScores:
         classes = run.data.num_classes
         with limited_threads(run.config.threads), on_run_device(run.config):
             scores = [mean_scores(*group, samples, classes) for group in groups]
-        by_peer = np.full(run.data.n, math.nan)
         by_peer[peers] = np.concatenate(scores)
         return -by_peer if run.score in ("mse", "loss") else by_peer

@@ -1,6 +1,8 @@
-"""Report section with the figure ``unlearning``, as SVG that needs no script."""
+"""Report sections with the figures ``unlearning`` and ``pictures``, without scripts."""
 
+from base64 import b64encode
 from collections.abc import Iterator
+from functools import partial
 
 import numpy as np
 from matplotlib.colors import to_hex
@@ -16,6 +18,8 @@ from dfl_unlearn.reporting.plots.paper.draw_topology import (
     is_dark,
     node_positions,
 )
+from dfl_unlearn.reporting.plots.paper.figure import filled, render
+from dfl_unlearn.reporting.plots.pictures import pictures
 from dfl_unlearn.reporting.plots.topology import fits_small_panels
 from dfl_unlearn.reporting.plots.unlearning import MetricScale
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
@@ -52,6 +56,17 @@ def unlearning_section(view: ResultsView) -> Html:
         parts = *_refutations(view, metric), h.tag("p", _TWIN), _figure(view, metric)
         sections.append(h.section("Remaining influence", *parts))
     return h.join(*sections)
+
+
+def pictures_section(view: ResultsView) -> Html:
+    """Return the section with the figure ``pictures``, if the model is a generator."""
+    if not view.run.model.generates:
+        return Html()
+    figure = filled(partial(pictures, view))
+    data = f"data:image/png;base64,{b64encode(render(figure)).decode()}"
+    image = h.image(data, alt="Generated images, in one row per model", width=900)
+    caption = h.tag("figcaption", figure.caption)
+    return h.section("Generated images", h.tag("figure", image, caption))
 
 
 def _refutations(view: ResultsView, metric: str) -> Iterator[Html]:

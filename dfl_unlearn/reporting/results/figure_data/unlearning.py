@@ -28,7 +28,7 @@ from dfl_unlearn.reporting.results.figure_data.curve_helpers import (
 from dfl_unlearn.reporting.results.run_view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, TRIGGER
+from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, DRAWN, TRIGGER
 from dfl_unlearn.unlearning.summary.forgetting_scores import forgets_poison
 
 _VISIBLE = 0.1  # change of a fraction at some peer by which it shows forgetting
@@ -101,7 +101,7 @@ def _default_panels(view: ResultsView) -> tuple[str, list[PeerPanel]]:
     score = view.run.score
     poisoned = any(forgets_poison(o.run.data, o.request) for o in view.outcomes)
     names = [TRIGGER] if poisoned else []
-    names += [CLASS, "contains", f"forget-{score}"]
+    names += [CLASS, DRAWN, "contains", f"forget-{score}"]
     attacks = set(map(attack_for, view.outcomes))
     names.append(LOSS_ATTACK if LOSS_ATTACK in attacks else REFERENCE_ATTACK)
     names += ["parameter-distance", f"test-{score}"]  # edges have no forget set

@@ -22,7 +22,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.registry import field_names
+from dfl_unlearn.registry import field_names, is_ours
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.chosen_options import (
     EVALUATION_MODE,
@@ -31,6 +31,7 @@ from dfl_unlearn.unlearning.chosen_options import (
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
+from dfl_unlearn.unlearning.generators import generator_options
 from dfl_unlearn.unlearning.protocols.at_peer.certificate import GOSSIP
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import (
     AtPeerFields,
@@ -213,6 +214,15 @@ class AtPeer(AtPeerFields, SupportAttributes):
         possible = (EVALUATION_MODE, GROWING_ROUNDS)
         return chosen_earlier_steps(self.earlier_steps, possible, run)
 
+    def chosen_for_request(
+        self, run: TrainedRun, request: ForgetRequest
+    ) -> dict[str, Any]:
+        """Return the options for an image generator; none for other models."""
+        if not (run.model.generates and is_ours(self.method)):
+            return {}
+        preset = AtPeer.for_network(type(self.method))
+        return generator_options(self, preset, run, request)
+
     def stronger_setting(self, run: TrainedRun, request: ForgetRequest) -> str:
         """Return a call that may forget more, or ""."""
         return stronger_setting(self, run, request)
@@ -231,6 +241,7 @@ class AtPeer(AtPeerFields, SupportAttributes):
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Raise if a participating peer lacks something that its method needs."""
+        self.chosen_for_request(run, request)  # raises if no options would work
         choose_variant(self).check(run, request)
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:

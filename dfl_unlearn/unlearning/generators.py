@@ -1,0 +1,112 @@
+"""Which protocols serve an image generator, and the options that they choose for it.
+
+The rates for classifiers do not transfer, so a method declares ``generator_settings``.
+Recovery rounds bring a forgotten class back, so a request for entire classes gets
+none.
+"""
+
+from typing import Any
+
+import numpy as np
+
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.trained_run import TrainedRun
+from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.registry import is_ours
+from dfl_unlearn.unlearning.contracts import unlearners
+from dfl_unlearn.unlearning.single_model.interface import methods
+
+_PROTOCOLS = ("retrain", "fast-retrain", "short-retrain", "fine-tune", "at-peer")
+_METHODS = ("random-label", "salun", "sfron", "dual-optim", "fine-tune", "original")
+_REENTRIES = ("mean_delta", "requester")
+_STEPS = 60  # 30 on the forget set and 30 on the retain set
+
+
+def check_generator_supported(model: FlatModel, protocol: Any, name: str) -> None:
+    """Reject a built-in protocol or method that is not tested with a generator."""
+    if not (model.generates and is_ours(protocol)):
+        return
+    method = _objective_of(protocol)
+    is_tested = (
+        unlearners.name_of(protocol) in _PROTOCOLS
+        and getattr(protocol, "epsilon", None) is None
+        and getattr(protocol, "reentry", "requester") in _REENTRIES
+        and (not is_ours(method) or methods.name_of(method) in _METHODS)
+    )
+    if not is_tested:
+        raise UnsupportedModelError(
+            f"protocol: must support an image generator, got {name}; use random-label, "
+            "salun, sfron, dual-optim, retrain, fast-retrain, or fine-tune without ε"
+        )
+
+
+def generator_options(
+    protocol: Any, preset: Any, run: TrainedRun, request: ForgetRequest
+) -> dict[str, Any]:
+    """Return the options of an ``AtPeer`` that differ for a generator.
+
+    Only those change that still equal the ``preset`` for which the method's name
+    stands.
+
+    Raises:
+        UnsupportedRequestError: If the method would ruin the model.
+    """
+    method, objective = protocol.method, _objective_of(protocol)
+    forgotten = _classes(run.data, request.mask(run.data))
+    retained = _classes(run.data, run.data.keep & ~request.mask(run.data))
+    removes_classes = forgotten.isdisjoint(retained)
+    if getattr(objective, "ascends", False) and not removes_classes:
+        raise UnsupportedRequestError(
+            f"request: must remove entire classes for {methods.name_of(method)}, whose "
+            "ascent would ruin a generator, got one that leaves samples of class "
+            f"{min(forgotten & retained)}; use fast-retrain or random-label"
+        )
+    options: dict[str, Any] = {}
+    settings = getattr(method, "generator_settings", {})
+    for key, value in settings.items():
+        field = key.partition(".")[0]
+        if getattr(method, field) == getattr(preset.method, field):
+            options[f"method.{key}"] = value
+    if settings and protocol.budget == preset.budget:
+        options["budget.max_steps"] = _STEPS
+    if settings and protocol.gossip_rounds is None and removes_classes:
+        options["gossip_rounds"] = 0
+    if hasattr(objective, "target_classes"):
+        prefix = "method." if objective is method else "method.base."
+        steering = _steering(objective, run.data, forgotten, retained)
+        options |= {prefix + key: value for key, value in steering.items()}
+    return options
+
+
+def _steering(
+    method: Any, data: PeerData, forgotten: set[int], retained: set[int]
+) -> dict[str, tuple[int, ...]]:
+    """Choose the next retained class for each forgotten one, or check the user's."""
+    if not retained.issuperset(method.target_classes):
+        raise UnsupportedRequestError(
+            f"target_classes: must be among the retained classes {sorted(retained)}, "
+            f"got {method.target_classes}; leave it out"
+        )
+    options = {}
+    if not method.target_classes:
+        following = (
+            min(retained, key=lambda target: (target - label - 1) % data.num_classes)
+            for label in forgotten
+        )
+        options["target_classes"] = tuple(sorted(set(following)))
+    earlier = set(range(data.num_classes)) - retained - forgotten
+    if earlier and forgotten - retained and not method.earlier_classes:
+        options["earlier_classes"] = tuple(sorted(earlier))
+    return options
+
+
+def _classes(data: PeerData, rows: Any) -> set[int]:
+    return set(np.unique(data.store.labels.numpy()[rows]).tolist())
+
+
+def _objective_of(protocol: object) -> object:
+    """Return the method that defines a protocol's losses; None if it runs none."""
+    method = getattr(protocol, "method", None)
+    return getattr(method, "base", method)
