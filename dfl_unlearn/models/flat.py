@@ -408,6 +408,11 @@ class FlatModel:
         return "" if self._loss is None else self._loss.coupling
 
     @property
+    def lacks_class_scores(self) -> bool:
+        """Whether its labels are classes that its outputs do not score."""
+        return self.own_score is not None and self.own_score.of_classes
+
+    @property
     def has_plain_nll_loss(self) -> bool:
         """Whether the loss is torch's ``NLLLoss`` with its defaults, on one label."""
         loss = self._loss
@@ -461,7 +466,7 @@ class FlatModel:
             return self
         earlier = copy.copy(self)
         earlier.always_classifies = True
-        if self.own_score is not None and self.own_score.of_classes:
+        if self.lacks_class_scores:
             earlier.own_score = None
         return earlier
 

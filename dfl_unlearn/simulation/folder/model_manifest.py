@@ -111,8 +111,7 @@ def module_rules_entry(model: FlatModel) -> dict[str, Any]:
     )
     column = {COLUMN: list(model.column_targets)} if model.column_targets else {}
     corrected = follows_present_rules(module) and _has_corrected_layers(module)
-    unscored = model.own_score is not None and model.own_score.of_classes
-    marks = {LAYERS: corrected, NO_CLASS_SCORES: unscored}
+    marks = {LAYERS: corrected, NO_CLASS_SCORES: model.lacks_class_scores}
     return {RULES: bool(differs), **column, **{k: True for k in marks if marks[k]}}
 
 

@@ -54,6 +54,7 @@ class BadTeacher:
         default_factory=lambda: LocalOptimizer(learning_rate=0.05, momentum=0.9)
     )
 
+    reads_logits: ClassVar[bool] = True
     uses: ClassVar[frozenset[TaskPart]] = frozenset(
         {"forget_inputs", "retain_inputs", "fresh_start", "class_count"}
     )

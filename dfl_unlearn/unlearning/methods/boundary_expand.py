@@ -52,6 +52,7 @@ class BoundaryExpand:
         default_factory=lambda: LocalOptimizer(learning_rate=0.001, momentum=0.9)
     )
 
+    reads_logits: ClassVar[bool] = True
     uses: ClassVar[frozenset[TaskPart]] = frozenset(
         {"forget_inputs", "features", "class_count"}
     )

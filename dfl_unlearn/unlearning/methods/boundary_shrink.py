@@ -66,6 +66,7 @@ class BoundaryShrink:
         default_factory=lambda: LocalOptimizer(learning_rate=0.001, momentum=0.9)
     )
 
+    reads_logits: ClassVar[bool] = True
     uses: ClassVar[frozenset[TaskPart]] = frozenset(
         {"forget_inputs", "forget_labels", "class_count"}
     )

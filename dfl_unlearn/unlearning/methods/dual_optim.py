@@ -156,6 +156,11 @@ class DualOptim:
         """Whether the base method can take its forget steps alone."""
         return getattr(self.base, "retain_optional", False)
 
+    @property
+    def reads_logits(self) -> bool:
+        """Whether the base method needs class scores."""
+        return getattr(self.base, "reads_logits", False)
+
     @checked_on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the base's steps."""

@@ -86,6 +86,11 @@ class GradientAscent:
             parts |= {"retain_inputs", "retain_labels"}
         return frozenset(parts)
 
+    @property
+    def reads_logits(self) -> bool:
+        """Whether it measures an accuracy."""
+        return self.max_retain_drop is not None
+
     @checked_on_task_device
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the epochs, or at the early stop."""

@@ -185,6 +185,11 @@ class ManifSmc:
             validate.integer(batch_size=self.batch_size, at_least=1, error=wrong)
 
     @property
+    def reads_logits(self) -> bool:
+        """Whether it groups samples by their predicted class."""
+        return "class_count" in self.uses
+
+    @property
     def uses(self) -> frozenset[TaskPart]:
         """Inputs and features; other parts depend on the hyperparameters."""
         parts: set[TaskPart] = {"forget_inputs", "retain_inputs", "features"}

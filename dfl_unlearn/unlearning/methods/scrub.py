@@ -81,6 +81,7 @@ class Scrub(SharedOptimizerMethod):
     forget_learning_rate: float | None = None
     lr_schedule: LrSchedule = "constant"
 
+    reads_logits: ClassVar[bool] = True
     network_settings: ClassVar[Mapping[str, Any]] = {
         "optimizer": LocalOptimizer(kind="adam", learning_rate=0.005),
         "forget_batch_size": 512,

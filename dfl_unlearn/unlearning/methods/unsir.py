@@ -72,6 +72,7 @@ class Unsir:
         default_factory=lambda: LocalOptimizer(kind="adam", learning_rate=0.01)
     )
 
+    reads_logits: ClassVar[bool] = True
     uses: ClassVar[frozenset[TaskPart]] = frozenset(
         {"retain_inputs", "retain_labels", "class_count"}
     )

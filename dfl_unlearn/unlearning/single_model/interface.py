@@ -233,8 +233,9 @@ class UnlearningMethod(Protocol[Data]):
     ``uses`` (parts of the task that it reads), ``kinds`` (supported request kinds; all
     by default), ``data_types`` (``TensorBatch`` by default), ``claim`` (the best status
     of its certificate), ``keeps`` (names of the personal state that replaces ``needs``
-    in later requests) and ``needs_independent_samples`` (it refuses running
-    statistics). Those that depend on hyperparameters are properties.
+    in later requests), ``needs_independent_samples`` (it refuses running statistics)
+    and ``reads_logits`` (it refuses a model without class scores). Those that depend on
+    hyperparameters are properties.
 
     Five more apply when it is given as a protocol: ``network_settings`` (the fields
     that its name changes), ``network_steps`` (the limit on an owner's steps; 20 by
@@ -359,7 +360,7 @@ def check_model(method: object, model: FlatModel, num_classes: int) -> None:
             f"{model.label_columns} labels; use a method that needs only the loss, "
             "such as fine-tune"
         )
-    _check_independent_samples(method, model)
+    _check_kind_of_model(method, model)
     there: set[TaskPart] = {"class_count"} if num_classes else set()
     there |= _task_parts_from_model(model)
     missing = (uses_of(method) & {"features", "texts", "class_count"}) - there
@@ -372,7 +373,13 @@ def check_model(method: object, model: FlatModel, num_classes: int) -> None:
         )
 
 
-def _check_independent_samples(method: object, model: FlatModel) -> None:
+def _check_kind_of_model(method: object, model: FlatModel) -> None:
+    if model.lacks_class_scores and getattr(method, "reads_logits", False):
+        raise MissingInputError(
+            f"model: must give class scores for {methods.name_of(method)}, got one "
+            "whose outputs only its loss understands; use a method that needs only the "
+            "loss, such as fine-tune"
+        )
     if model.statistics and getattr(method, "needs_independent_samples", False):
         raise MissingInputError(
             f"model: must have no running statistics for {methods.name_of(method)}, "
@@ -406,7 +413,7 @@ def check_task(method: object, task: LocalTask[TensorBatch]) -> None:
             f"params: must have the shape ({task.model.size},), got "
             f"{tuple(task.params.shape)}; pass one peer's row"
         )
-    _check_independent_samples(method, task.model)
+    _check_kind_of_model(method, task.model)
     kinds = getattr(method, "kinds", None)
     if kinds is not None and task.request.kind not in kinds:
         raise UnsupportedRequestError(

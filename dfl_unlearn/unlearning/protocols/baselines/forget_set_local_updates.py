@@ -138,7 +138,7 @@ def check_classifier(model: FlatModel, num_classes: int, name: str, why: str) ->
             f"model: must have one class per sample for {name}, which {why}, got "
             f"{model.label_columns} labels; use fed-eraser or retrain"
         )
-    if not num_classes:
+    if not num_classes or model.lacks_class_scores:
         raise UnsupportedModelError(
             f"model: must classify for {name}, which {why}, got the loss "
             f"{model.loss_name!r}; use fed-eraser or retrain"
