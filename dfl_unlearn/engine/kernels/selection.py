@@ -112,6 +112,16 @@ def requested_or_default_kernel(model: FlatModel, config: SimulationConfig) -> s
       ``engine.training.kernel_timing`` has measured. In bfloat16 it is ``loop``.
     """
     name = "auto" if config.kernel == "probe" else config.kernel
+    if model.generates and config.clip_norm is not None:
+        raise UnsupportedModelError(
+            "config: must train an image generator without DpGossip and clip_norm, got "
+            f"clipping to {config.clip_norm:g}; leave them out"
+        )
+    if model.generates and name not in ("auto", "loop"):
+        raise UnsupportedModelError(
+            f"kernel: must be auto or loop for an image generator, got {name!r}; "
+            "use auto"
+        )
     if config.precision == "bfloat16":
         if model.convex:
             raise UnsupportedModelError(
