@@ -21,6 +21,7 @@ from dfl_unlearn.errors import (
     ResourceError,
     UnsupportedModelError,
 )
+from dfl_unlearn.models.modules.explicit_generator_dropout import dropout_enabled
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.simulation.simulator import samples_per_round
 from dfl_unlearn.tracing.derivative_by_trainer import nondifferentiable_reason
@@ -135,6 +136,11 @@ def _products_per_sample(run: TrainedRun) -> int:
     from torch.utils.flop_counter import FlopCounterMode
 
     with torch.no_grad(), FlopCounterMode(display=False) as counter:
-        run.model.predict(run.state.params[0], run.data.store.inputs[:2])
+        params, store = run.state.params[0], run.data.store
+        if run.model.generates:  # in training mode, it denoises an image only once
+            with dropout_enabled(run.rng.torch("dropout")):
+                run.model.sample_losses(params, (store.inputs[:2], store.labels[:2]))
+        else:
+            run.model.predict(params, store.inputs[:2])
     # These are two samples, and a product counts as two operations.
     return max(run.model.size, int(counter.get_total_flops()) // 4)

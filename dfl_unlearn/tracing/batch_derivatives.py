@@ -60,6 +60,11 @@ class BatchLoss:
                 "retraining, or use batch_norm='replace' and a loss with "
                 "reduction='none'"
             )
+        if model.generates:
+            raise UnsupportedModelError(
+                "model: must draw no noise when training is differentiated, got an "
+                "image generator; use mode='mixing_power' or 'leave_out'"
+            )
         if model.random:
             raise UnsupportedModelError(
                 "model: must have no dropout when training is differentiated, got a "
