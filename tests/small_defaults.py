@@ -57,3 +57,11 @@ def short_graph_training():
             training, "default_recipe", lambda x: replace(default(x), epochs=30)
         )
         yield
+
+
+@pytest.fixture
+def quick_judge(monkeypatch):
+    """The judge of generated images trains for 40 steps, not 600."""
+    from dfl_unlearn.models import image_judge
+
+    monkeypatch.setattr(image_judge, "STEPS", 40)

@@ -300,8 +300,7 @@ class ImageGenerator(FlatModel):
         return cast(Tensor, functional_call(denoiser, own, inputs))
 
     def _architecture(self) -> dict[str, Any]:
-        denoiser = self._module.get_submodule("denoiser")
-        return {"denoiser": denoiser, "images": (self._source, self.shape)}
+        return {"module": self._module, "images": (self._source, self.shape)}
 
     def __repr__(self) -> str:
         """Return the images' shape, the classes and the size in one line."""
@@ -317,7 +316,7 @@ def image_generator(
     side: int | None = None,
     width: int = 256,
 ) -> ImageGenerator:
-    """Class-conditional image generator whose denoiser is an MLP; see its guide.
+    """Class-conditional image generator whose denoiser is an MLP.
 
     Args:
         input_shape: (H, W), (C, H, W), or (H * H,) for a flattened square; H, W >= 4.

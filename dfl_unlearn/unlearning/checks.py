@@ -51,12 +51,12 @@ def check_before_training(
     num_classes: int,
 ) -> None:
     """Reject a request and protocol that cannot work, whatever training produces."""
+    check_generator_supported(model, protocol, name)
     check_request_kind(request, protocol)
     topology_after_request(topology, config, request)
     model.without(request)
     check_training_supported(config, protocol, name)
     check_statistics_supported(model, protocol, name)
-    check_generator_supported(model, protocol, name)
     run_check(protocol, "check_network", topology, request)
     run_check(protocol, "check_model", model, num_classes)
 
@@ -65,6 +65,7 @@ def check_attempt(
     run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol, name: str
 ) -> None:
     """Reject a request and protocol that cannot work on this run, before computing."""
+    check_generator_supported(run.model, protocol, name)
     check_request_kind(request, protocol)
     run.network_after(request)
     run.model.without(request)
@@ -76,7 +77,6 @@ def check_attempt(
         )
     check_training_supported(run.config, protocol, name)
     check_statistics_supported(run.model, protocol, name)
-    check_generator_supported(run.model, protocol, name)
     check_trained_with_dp(run.config, protocol, name)
     recorded = run.record.plan.parts if run.record is not None else frozenset()
     missing, held = (

@@ -15,6 +15,7 @@ from evaluation.outcomes import (
     text_outcome,
     trained_outcome,
 )
+from generators import generator_outcome
 from private_runs import private_outcome
 
 from dfl_unlearn import (
@@ -32,7 +33,7 @@ from dfl_unlearn.evaluation.refutation import TWIN_METRICS
 from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.tracing.spread_scores import INFLUENCE_METRICS
 
-pytestmark = pytest.mark.usefixtures("few_shadows", "short_answers")
+pytestmark = pytest.mark.usefixtures("few_shadows", "short_answers", "quick_judge")
 
 every_metric = pytest.mark.parametrize("name", metrics.names())
 
@@ -86,6 +87,8 @@ def views(name):
         kinds = (well_mixed_outcome,)
     if "contains" in name or metric.__module__.endswith("graded_answers"):
         kinds = (language_outcome,)
+    if metric.__module__.endswith("generated_images"):
+        kinds = (generator_outcome,)
     for kind in kinds:
         view = EvaluationView.of(kind())
         try:

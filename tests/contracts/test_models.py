@@ -67,6 +67,9 @@ class TestModel:
     def test_outputs_have_the_promised_shapes(self, name, count, rows):
         model = self.model(name, count)
         params = torch.stack([model.init(RngTree(seed)) for seed in range(3)])
+        if model.generates:
+            assert model.generate(params[0], labels_for(count)).shape == (6, 1, 8, 8)
+            return
         shape = (6, count) if count else (6,)
         together = model.predict_all(params, rows)
         assert together.shape == (3, *shape)

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from generators import generator_outcome
 from matplotlib.figure import Figure
 from results.handmade import made_outcome, made_run, three_outcomes
 
@@ -25,7 +26,8 @@ VIEWS = {
 
 @pytest.fixture(scope="module")
 def views():
-    return {name: ResultsView.of(make()) for name, make in VIEWS.items()}
+    makers = VIEWS | {"generator": generator_outcome}
+    return {name: ResultsView.of(make()) for name, make in makers.items()}
 
 
 def contents(view):
@@ -44,7 +46,7 @@ def contents(view):
 @pytest.mark.parametrize("view_name", VIEWS)
 @pytest.mark.parametrize("name", plots.names())
 def test_a_plot_fills_its_figure_and_leaves_the_view_as_it_was(name, view_name, views):
-    view = views[view_name]
+    view = views["generator" if name == "pictures" else view_name]
     before = contents(view)
     figure = draw(name, view)
     assert any(axes.has_data() or axes.texts for axes in figure.axes), "empty figure"
@@ -56,6 +58,8 @@ def test_a_plot_fills_its_figure_and_leaves_the_view_as_it_was(name, view_name, 
 @pytest.mark.long
 @pytest.mark.parametrize("name", plots.names())
 def test_a_plot_takes_any_figure_and_draws_the_same_again(name, views):
+    if name == "pictures":
+        views = dict.fromkeys(views, views["generator"])
     plots.get(name)(views["twelve peers"], Figure())
     first, again = (render(draw(name, views["two peers"])) for _ in range(2))
     assert first == again

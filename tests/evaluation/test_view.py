@@ -248,6 +248,7 @@ def test_default_measures_everything_that_applies():
     table = evaluate(random_outcome())
     mse = {f"{rows}-{kind}" for rows in SETS for kind in ("mse", "loss", "metric")}
     elsewhere = {"attack-success", "test-accuracy-gone", "own-test-accuracy"}
+    elsewhere |= {"forget-drawn", "retain-frechet"}
     cheap = {n for n in metrics.names() if info_of(metrics.get(n)).default}
     assert names_in(table) == cheap - mse - elsewhere
     assert {row["world"] for row in table.rows} == {"before", "after", "reference"}

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import dfl_unlearn as dfl
-from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.errors import DflUnlearnError, UnsupportedRequestError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.custom_targets import own_scores
 
@@ -70,6 +70,24 @@ def test_each_sample_is_scored_by_its_loss_in_pytorch():
     assert outcome.recovery is None
     with pytest.raises(UnsupportedRequestError, match="use test-loss"):
         dfl.evaluate(outcome, "test-accuracy")
+
+
+@pytest.mark.parametrize(
+    "protocol",
+    [
+        *("scrub", "bad-teacher", "unsir", "boundary-shrink", "boundary-expand"),
+        *("fed-osd", "fed-quit"),
+        dfl.AtPeer.for_network("dual-optim", base="scrub"),
+        dfl.AtPeer.for_network("gradient-ascent", max_retain_drop=0.1),
+    ],
+)
+def test_a_method_that_needs_logits_refuses_and_its_remedy_works(protocol):
+    run = dfl.simulate("path", DATA, model_of(energy), dfl.SimulationConfig(rounds=1))
+    request = dfl.ForgetRequest.class_(1)
+    with pytest.raises(DflUnlearnError, match=r"must (give class|classify)") as refusal:
+        dfl.unlearn(run, request, protocol)
+    remedy = str(refusal.value).split()[-1]
+    assert dfl.unlearn(run, request, remedy).status == "complete"
 
 
 def test_a_metric_replaces_the_loss():

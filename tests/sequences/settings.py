@@ -106,6 +106,7 @@ SETTINGS = {
     "table, default rate": Setting(
         {"faults": FaultPlan(models=(MessageLoss(p=0.1),))}, model="linear", table=True
     ),
+    "image generator": Setting({"local": FULL}, model="image-generator", images=True),
 }
 
 
@@ -118,12 +119,14 @@ def samples(peers, changed=()):
     return [(x, np.arange(ROWS) % CLASSES) for x in np.split(inputs, peers + 1)]
 
 
-def dataset(parts, images=False):
-    """Return the samples, or the ``random-conv`` features of images made from them."""
+def dataset(parts, images=False, features=True):
+    """Return the samples, or images of them, or their ``random-conv`` features."""
     if images:
         basis = np.random.default_rng(1).uniform(-0.3, 0.3, size=(WIDTH, 25))
         *peers, test = [((0.5 + x @ basis).reshape(-1, 5, 5), y) for x, y in parts]
         data = PeerData.from_tensors(peers, test=test, num_classes=CLASSES)
+        if not features:
+            return data
         return data.with_features("random-conv", width=18, progress=False)
     *peers, test = parts
     return PeerData.from_tensors(
@@ -132,7 +135,8 @@ def dataset(parts, images=False):
 
 
 def dataset_like(run, parts):
-    return dataset(parts, images=run.data.extractor is not None)
+    features = run.data.extractor is not None
+    return dataset(parts, features or run.model.generates, features)
 
 
 def newcomer(run, changed):
@@ -143,13 +147,15 @@ def newcomer(run, changed):
     joining = inputs, labels
     if run.data.preprocessing is not None:
         return joining_rows(run, *joining)
-    if run.data.extractor is None:
+    if run.data.extractor is None and not run.model.generates:
         return joining
     batch = dataset_like(run, [joining, samples(4)[4]]).local(0)
     return batch.inputs, batch.labels
 
 
 def model_of(name):
+    if name == "image-generator":
+        return zoo.build(name, input_shape=(5, 5), num_classes=CLASSES, side=2, width=3)
     if name in zoo:
         sizes = {"hidden": (3,)} if name == "mlp" else {"l2": 0.1}
         return zoo.build(name, input_shape=(WIDTH,), num_classes=CLASSES, **sizes)
@@ -176,12 +182,13 @@ def trained(name, changed=()):
         return simulate(
             "ring", data, "linear", replace(config, **defaults | setting.config)
         )
+    features = setting.images and setting.model != "image-generator"
     return simulate(
         "ring" if setting.peers > 1 else "single",
         table_data(parts[:-1], changed)
         if setting.table
-        else dataset(parts, setting.images),
-        setting.model if setting.images else model_of(setting.model),
+        else dataset(parts, setting.images, features),
+        setting.model if features else model_of(setting.model),
         SimulationConfig(**defaults | setting.config),
     )
 

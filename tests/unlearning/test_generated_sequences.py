@@ -90,6 +90,20 @@ def test_a_class_is_forgotten_at_a_peer_that_joined(setting, tmp_path):
     assert checker.counts["claims"] == 3
 
 
+@pytest.mark.long
+def test_a_generator_is_retrained_exactly_after_steering_and_other_events(tmp_path):
+    checker = Checker(Player("image generator", tmp_path))
+    salun = next(
+        x for x in requests() if (x.options, x.kind) == ("named salun", "class")
+    )
+    last = replace(plain("retrain"), kind="class")
+    for step in ("train", "join", "erase", "reload"):
+        assert checker.check((salun, step, last))
+    assert checker.check((salun, replace(plain("fast-retrain"), kind="peer")))
+    assert checker.faults == []
+    assert checker.counts["claims"] >= 5
+
+
 def test_a_world_changes_the_held_out_rows_that_a_request_covers(tmp_path):
     player = Player("table", tmp_path)
     outcome = player.after((replace(plain("retrain"), kind="class"),)).outcome

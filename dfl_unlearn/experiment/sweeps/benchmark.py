@@ -36,6 +36,7 @@ from dfl_unlearn.experiment.sweeps.plan_file import (
 from dfl_unlearn.experiment.sweeps.run import run_sweep
 from dfl_unlearn.experiment.sweeps.workers_argument import suggesting_jobs
 from dfl_unlearn.models.graph_interface import ModelOnGraph
+from dfl_unlearn.models.image_generator import ImageGenerator
 from dfl_unlearn.reporting.results.benchmark_table import FRAME_METRICS, BenchmarkTable
 from dfl_unlearn.reporting.results.comparison_rows import GRADED
 from dfl_unlearn.reporting.results.default_attack import CHANCE, REFERENCE_ATTACK
@@ -56,7 +57,7 @@ from dfl_unlearn.unlearning.arguments import (
     as_request_list,
     warn_of_ambiguities,
 )
-from dfl_unlearn.unlearning.summary.forgetting_note import CLASS
+from dfl_unlearn.unlearning.summary.forgetting_note import CLASS, DRAWN, FRECHET
 
 if TYPE_CHECKING:
     from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
@@ -313,8 +314,11 @@ def _standard_metrics(
 ) -> list[str]:
     """Return the metrics to measure; a folder keeps its own, which name its cases."""
     standard = [*FRAME_METRICS, CLASS, REFERENCE_ATTACK, KEPT, CHANCE]
+    objects = list(objects)
     if any(map(lacks_values, objects)):
         standard += GRADED
+    if any(isinstance(each, ImageGenerator) for each in objects):
+        standard += DRAWN, FRECHET
     if folder is None or not Path(folder, PLAN).is_file():
         return standard
     base = read_sweep_plan(Path(folder)).get("base", {})

@@ -17,7 +17,7 @@ from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.data.validation_split import with_validation_as_test
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.input_reconciliation import owner_refusal
-from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.evaluation.metrics import Direction, direction_of, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registered
 from dfl_unlearn.experiment import Experiment, build_parts, resolved_requests
@@ -307,6 +307,11 @@ class _Split:
             plans.append((plan, split.without(remaining)))
         plan, retain = plans[0]
         config, model = plan.config, plan.model
+        if any(each.model.generates for each, _ in plans):
+            raise UnsupportedModelError(
+                "model: must be no image generator for tune, whose ranges are for "
+                "other models, got one; list the settings as protocols of a benchmark"
+            )
         batch = config.local.batch_size or retain.retained.sum() / retain.n
         private = config.private is not None
         return cls(

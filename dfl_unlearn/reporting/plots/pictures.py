@@ -67,7 +67,7 @@ def pictures(view: ResultsView, figure: Figure, *, seed: int = 0) -> None:
     panels = panel_grid(figure, len(rows), 1)
     for axes, name, images in zip(panels, names, rows.values(), strict=True):
         extent = (0, len(labels), images.shape[2] / images.shape[3], 0)
-        axes.imshow(_strip(images), "gray_r", vmin=0, vmax=1, extent=extent)
+        axes.imshow(_strip(images).numpy(), "gray_r", vmin=0, vmax=1, extent=extent)
         axes.set_yticks([extent[2] / 2], [name])
         axes.set(xticks=[], frame_on=False)
         axes.tick_params(length=0)

@@ -50,7 +50,7 @@ from dfl_unlearn.reporting.results.sweep_view import SweepView
 from dfl_unlearn.reporting.results.table_export import ExportableTable
 from dfl_unlearn.reporting.results.table_notes import select_notes
 from dfl_unlearn.reporting.results.text_table_formats import TextTable
-from dfl_unlearn.unlearning.summary.forgetting_note import TRIGGER
+from dfl_unlearn.unlearning.summary.forgetting_note import DRAWN, FRECHET, TRIGGER
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -299,6 +299,7 @@ def _columns(view: SweepView, blocks: Sequence[Block]) -> tuple[Column, ...]:
     added = [column for name, column in own.items() if name not in FRAME_METRICS]
     if graded := [COLUMNS[name] for name in GRADED if name in units.keys() - own]:
         standard = [*graded, *map(as_verbatim, standard)]
+    standard[:0] = (COLUMNS[x] for x in (DRAWN, FRECHET) if x in units.keys() - own)
     measured = {name for block in blocks for row in block.rows for name in row.cells}
     columns = (*standard[:-2], *added, *standard[-2:])
     columns = tuple(c for c in columns if c.metric in units)

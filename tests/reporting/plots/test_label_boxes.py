@@ -9,6 +9,7 @@ from itertools import combinations
 import networkx as nx
 import numpy as np
 import pytest
+from generators import generator_outcome
 from matplotlib.text import Text
 from results.handmade import made_outcome, made_run, three_outcomes
 from results.made_sweep import claimed, make_sweep, row
@@ -28,7 +29,8 @@ FAMILIES = ("ring", "torus", "barabasi-albert", "hospitals-of-northern-europe.gr
 EPSILON = "unlearning.0.epsilon"
 BUILT_IN = [n for n in plots.names() if plots.get(n).__module__.startswith("dfl_")]
 FIGURES = [
-    *(("crowd", name, {}) for name in BUILT_IN),
+    *(("crowd", name, {}) for name in BUILT_IN if name != "pictures"),
+    ("generator", "pictures", {}),
     ("crowd", "topology", {"rounds": [3]}),
     ("crowd", "topology", {"positions": np.random.default_rng(0).normal(size=(30, 2))}),
     ("crowd", "comparison", {"font": "serif", "font_size": 10}),
@@ -70,6 +72,13 @@ def crowd():
     last = replace(last, trace={"peers_forget_loss": losses}, recovery=curve)
     view = ResultsView.of([*three_outcomes(run), last])
     vars(view)["labels"] = (*view.labels[:-1], LONG)
+    return view
+
+
+@pytest.fixture(scope="module")
+def generator():
+    view = ResultsView.of(generator_outcome())
+    vars(view)["labels"] = (LONG,)
     return view
 
 
