@@ -28,7 +28,7 @@ from dfl_unlearn.unlearning.compatibility import (
     check_training_supported,
 )
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
-from dfl_unlearn.unlearning.generators import check_generator_supported
+from dfl_unlearn.unlearning.image_generators import check_generator_supported
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_owners_present,
 )

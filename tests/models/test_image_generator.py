@@ -256,7 +256,7 @@ def test_an_experiment_file_trains_and_scores_a_generator(tmp_path):
         model = { use = "image-generator", side = 4, width = 8 }
         training = { rounds = 2 }
         forget = [{ kind = "class", class_id = 4 }]
-        unlearning = ["random-label"]
+        unlearning = [{ use = "random-label" }]
         """
     )
     experiment = load_experiment(tmp_path / "draw.toml")

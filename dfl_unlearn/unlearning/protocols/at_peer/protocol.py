@@ -31,7 +31,7 @@ from dfl_unlearn.unlearning.chosen_options import (
 )
 from dfl_unlearn.unlearning.context import ProtocolContext
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.generators import generator_options
+from dfl_unlearn.unlearning.image_generators import generator_options
 from dfl_unlearn.unlearning.protocols.at_peer.certificate import GOSSIP
 from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import (
     AtPeerFields,
