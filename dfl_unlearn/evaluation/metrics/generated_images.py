@@ -42,7 +42,7 @@ def retain_frechet(view: EvaluationView) -> Tensor:
 def _generator(view: EvaluationView, metric: str) -> ImageGenerator:
     if not isinstance(view.model, ImageGenerator):
         raise UnsupportedRequestError(
-            f"{metric}: needs an ImageGenerator, got {view.model!r}; use "
-            f"forget-{view.outcome.run.score} and retain-{view.outcome.run.score}"
+            f"{metric}: needs an ImageGenerator, got {view.model!r}; use accuracies "
+            "for classes and mean squared errors for numbers"
         )
     return view.model
