@@ -172,6 +172,7 @@ JOBS = (
         small=overrides(graphs=["cora"], backbones=["gcn"], epochs=50),
         whole=("methods", "fraction"),
     ),
+    job("image_generation", "table.csv", "tuning=tuning.csv", "seed10.png"),
     job("influence_spread", "table.csv"),
     job(
         "lm_lune",

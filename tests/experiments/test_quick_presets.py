@@ -24,6 +24,7 @@ SLOW = {
     "certified_rewind",
     "churn",
     "deletion_capacity",
+    "image_generation",
     "influence_spread",
     "gossip_algorithms",
     "compare_methods",
