@@ -264,6 +264,21 @@ def test_the_counts_for_dual_optim_at_a_peer_are_those_of_the_committed_table():
     assert states(PAPERS, local.sum(), len(local), mixed.sum())
 
 
+def test_the_verdict_on_image_generation_is_that_of_the_committed_table():
+    table = pd.read_csv(EXPECTED / "image_generation.csv")
+    table[["forget-drawn", "others-drawn"]] *= 100
+    seeds = table.groupby(["protocol", "further_rounds"], sort=False)
+    measured = pd.concat(
+        [
+            seeds["further_rounds"].max(),
+            seeds["forget-drawn"].agg(["median", "min", "max"]),
+            seeds[["retain-frechet", "others-drawn"]].median(),
+        ],
+        axis=1,
+    )
+    assert_rounded(table_rows(PAPERS, "class drawn (%)"), measured)
+
+
 def test_the_verdict_on_manif_smc_is_that_of_the_committed_table():
     table = pd.read_csv(EXPECTED / "compare_methods_manif.csv")
     gaps = 100 * table.pivot(index="setting", columns="method", values="gap")

@@ -23,6 +23,7 @@ SAYS = {
     "hospitals": r"certified, conditional.*certified: ε = 1.*id 'P-0320'; row 320 "
     r".*r0, 1 sample: certified.*1 forgotten",
     "methods_in_a_network": r"dual-optim +\d\.\d .*deviations from the",
+    "draw_and_forget": r"random-label +\d\.\d .*fine-tune +(9\d|100)\.\d ",
     "own_model": r"newton-fisher[^\n]*heuristic",
     "forget_a_peer": (  # also the figures of the README's example
         r"\(before\) +[78]\d\.\d .*newton-fisher +0\.\d .*rr-du +0\.\d "
