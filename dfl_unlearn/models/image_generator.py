@@ -235,7 +235,7 @@ class ImageGenerator(FlatModel):
             predicted = self._denoised(named, noisy, time, labels)
         return functional.mse_loss(predicted, wanted)
 
-    def outputs(self, *arguments: object) -> NoReturn:
+    def outputs(self, *arguments: Any, **options: Any) -> NoReturn:
         """Refuse, since a generator computes nothing from an image alone.
 
         Raises:

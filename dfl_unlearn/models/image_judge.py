@@ -54,7 +54,7 @@ class Judge:
             _JUDGES[data] = Judge(model, data)
         return _JUDGES[data]
 
-    @torch.enable_grad()  # type: ignore[no-untyped-call]
+    @torch.enable_grad()
     def _trained_params(self) -> Tensor:
         pixels = torch.cat(list(self._real.values()))
         labels = torch.tensor([label for label, x in self._real.items() for _ in x])
