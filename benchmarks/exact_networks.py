@@ -3,7 +3,7 @@
 Non-IID peers train, and one withdraws its data. Training's learning rate is doubled or
 halved while that improves ``retrain`` on a seed of its own. Figures are medians of
 three other seeds, and costs in percent of ``retrain``'s. Needs ``DFL_UNLEARN_DATA``.
-It prints the rows of the table in ``exact_networks.md``.
+It prints the rows of the table in ``results.md``.
 
     python benchmarks/exact_networks.py                # all tasks, 40 minutes
     python benchmarks/exact_networks.py LSTM table
