@@ -1,6 +1,6 @@
 """Peers learn to draw digits and unlearn one. Does a second optimizer help?
 
-    python experiments/image_generation.py                  # ten minutes; needs MNIST
+    python experiments/image_generation.py                  # 12 minutes; needs MNIST
     python experiments/image_generation.py --preset quick   # seconds, on digits
 
 Zhong, Luo and Liu (2025) unlearn a class of a diffusion model by SFRon, with one Adam
@@ -13,7 +13,8 @@ Fréchet distance among those that draw the class in at most 10 % of their image
 The other seeds compare these two, ``random-label`` with its defaults, and retraining.
 Each inexact method is also followed by rounds of training on the retain set.
 
-Writes ``tuning.csv``, ``table.csv`` and a figure per seed to ``runs/image_generation``.
+Writes ``tuning.csv``, ``table.csv`` and a figure per seed, such as ``seed10.png``, to
+``runs/image_generation``.
 """
 
 from dataclasses import dataclass, replace

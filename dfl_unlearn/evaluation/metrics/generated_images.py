@@ -5,7 +5,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.evaluation.evaluate_outcome import EvaluationView
+from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.models.image_generator import ImageGenerator
 from dfl_unlearn.models.image_judge import Judge
