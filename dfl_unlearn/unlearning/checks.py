@@ -28,6 +28,7 @@ from dfl_unlearn.unlearning.compatibility import (
     check_training_supported,
 )
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
+from dfl_unlearn.unlearning.image_generators import check_generator_supported
 from dfl_unlearn.unlearning.requests.participants_under_churn import (
     check_owners_present,
 )
@@ -50,6 +51,7 @@ def check_before_training(
     num_classes: int,
 ) -> None:
     """Reject a request and protocol that cannot work, whatever training produces."""
+    check_generator_supported(model, protocol, name)
     check_request_kind(request, protocol)
     topology_after_request(topology, config, request)
     model.without(request)
@@ -63,6 +65,7 @@ def check_attempt(
     run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol, name: str
 ) -> None:
     """Reject a request and protocol that cannot work on this run, before computing."""
+    check_generator_supported(run.model, protocol, name)
     check_request_kind(request, protocol)
     run.network_after(request)
     run.model.without(request)

@@ -74,7 +74,8 @@ def write_initial_params(folder: RunFolder, model: FlatModel) -> str | None:
 def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
     """Return the tensors that a recipe lacks; empty for a random initialization."""
     start: dict[str, Tensor] = {}
-    if type(model) in (FlatModel, LinearizedModel) and model.start is not None:
+    is_stored = type(model) in (FlatModel, LinearizedModel) or model.generates
+    if is_stored and model.start is not None:
         start["params"] = model.start
         origin = implied_weight_provenance(model.condition)
         if (
@@ -110,8 +111,7 @@ def module_rules_entry(model: FlatModel) -> dict[str, Any]:
     )
     column = {COLUMN: list(model.column_targets)} if model.column_targets else {}
     corrected = follows_present_rules(module) and _has_corrected_layers(module)
-    unscored = model.own_score is not None and model.own_score.of_classes
-    marks = {LAYERS: corrected, NO_CLASS_SCORES: unscored}
+    marks = {LAYERS: corrected, NO_CLASS_SCORES: model.lacks_class_scores}
     return {RULES: bool(differs), **column, **{k: True for k in marks if marks[k]}}
 
 
@@ -264,7 +264,7 @@ def _encode_origin(origin: Origin) -> Tensor:
 
 
 def _is_custom_module(model: FlatModel) -> bool:
-    return type(model) is FlatModel and model.recipe is None
+    return (type(model) is FlatModel or model.generates) and model.recipe is None
 
 
 def _build_from_recipe(recipe: Mapping[str, Any] | None) -> FlatModel:
