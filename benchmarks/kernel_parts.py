@@ -31,7 +31,7 @@ from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 
 PARTS = {
     "round": (Inline, "advance"),
-    "steps": (CompiledKernel, "_run_threads"),
+    "steps": (CompiledKernel, "_train"),
     "mixing": (Shard, "_mix"),
 }
 

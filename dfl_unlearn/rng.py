@@ -99,7 +99,7 @@ class RngTree:
             )
         name = f"peer:{who}" if isinstance(who, int | np.integer) else who
         fields = (self.seed, purpose, name, request, round, draw)
-        text = "|".join("-" if field is None else str(field) for field in fields)
+        text = "|".join(["-" if field is None else str(field) for field in fields])
         digest = sha256(f"dfl-unlearn/1|{text}".encode()).digest()
         return int.from_bytes(digest[:16])
 
@@ -135,6 +135,25 @@ class RngTree:
         if skip % 4:
             generator.random(skip % 4)
         return generator
+
+    def uniforms_by_round(
+        self, rounds: range, count: int, purpose: str, *, who: str, skip: int = 0
+    ) -> NDArray[np.float64]:
+        """Return ``numpy(...).random(count)`` for each round, as the rows of an array.
+
+        One generator is given each round's key, which is faster than creating many.
+        """
+        generator = self.numpy(purpose, who=who)
+        state = generator.bit_generator.state
+        words = {"counter": (skip // 4, 0, 0, 0)}  # a step gives four 64-bit words
+        state = {**state, "state": words, "buffer": (0, 0, 0, 0)}
+        found = np.empty((len(rounds), skip % 4 + count))
+        for t, row in zip(rounds, found, strict=True):
+            high, low = divmod(self.key(purpose, who=who, round=t), 2**64)
+            words["key"] = (low, high)
+            generator.bit_generator.state = state
+            generator.random(out=row)
+        return found[:, skip % 4 :]
 
     def normal(
         self,

@@ -845,7 +845,9 @@ def _mixes_differently(one: Topology, other: Topology) -> bool:
 def continuation_config(run: TrainedRun) -> SimulationConfig:
     """Return the config for further training: the run's kernel and no record."""
     recorded = run.info.get("arithmetic", {}).get("kernel")
-    config = with_auto_kernel_resolved(run.data, run.model, run.config, recorded)
+    config = with_auto_kernel_resolved(
+        run.data, run.model, run.config, recorded, imported=run.imported
+    )
     return replace(config, record=RecordPlan(parts=frozenset()))
 
 

@@ -204,7 +204,7 @@ def _plan(
     used = run.info.get("arithmetic")
     arithmetic = {} if used is None else recorded_numerics(used)
     inputs = run.topology, run.data, run.model, config
-    return TrainingPlan(*inputs, execution, arithmetic, run.joins)
+    return TrainingPlan(*inputs, execution, arithmetic, run.joins, run.imported)
 
 
 def _noted(run: TrainedRun, kind: EventKind) -> dict[str, Any]:

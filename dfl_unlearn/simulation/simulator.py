@@ -285,7 +285,7 @@ def retrain(
     arithmetic = {key: used.get(key) for key in ("kernel", CURVE) if "kernel" in used}
     data = data if run.data.layout else with_one_input(data)
     inputs = run.topology, data, run.model, config
-    plan = TrainingPlan(*inputs, execution, arithmetic, run.joins)
+    plan = TrainingPlan(*inputs, execution, arithmetic, run.joins, run.imported)
     rng = run.rng if seed_offset == 0 else None
     retrained = train(plan, label="retraining", rng=rng, curve=curve)
     return retrained if curve else with_deferred_curve(retrained)

@@ -46,6 +46,9 @@ class TurnBatches(BatchPlan):
         """Yield the batches of the peers' turns; ``first`` is ignored."""
         return super().iter_step_batches(peers, self.turns * counts, counts)
 
+    def _plannable_rounds(self) -> int:
+        return 0  # peers are at different turns
+
     def _draw_epoch_permutations(self, peers: Index, epochs: Index) -> None:
         sizes = self._sizes[peers]
         owner = np.repeat(np.arange(len(peers)), sizes)

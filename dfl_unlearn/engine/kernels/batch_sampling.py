@@ -12,7 +12,7 @@ weight 0.
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +23,8 @@ from dfl_unlearn.rng import RngTree
 
 _AT_ONCE = 2**20  # maximum batch positions looked up together
 _AHEAD = 2**15  # the same when prefetching for later peers; fits in cache
+_PLANNED = 2**17  # the same when planning later rounds of all peers
+_LEAST_PLANNED = 4  # rounds; planning fewer at once gains nothing
 _EPOCHS = 4  # epochs cached at a time for the peers of a unit
 
 
@@ -46,27 +48,21 @@ class Batch:
     idle: NDArray[np.bool_] | None = None
 
 
-@dataclass(frozen=True)
-class _EpochBatches:
-    """Consecutive batches of several peers within one epoch, side by side.
+class StepBatches(NamedTuple):
+    """Consecutive batches of several peers.
 
-    ``index`` and ``weights`` are as in ``Batch``, shape ``(k, steps * size)``;
-    ``length`` holds the batch sizes without padding, shape ``(k, steps)``.
+    ``samples`` and ``weights`` are the ``index`` and ``weights`` of ``Batch``, shape
+    ``(k, steps, B)``. ``length``, ``(k, steps)``, holds the sizes without padding.
     """
 
-    index: NDArray[np.int64]
+    samples: NDArray[np.int64]
     weights: NDArray[np.float64]
     length: NDArray[np.int64]
 
-    def __getitem__(self, peers: slice) -> "_EpochBatches":
-        return _EpochBatches(self.index[peers], self.weights[peers], self.length[peers])
-
-    def slice_steps(self, first: int, count: int) -> "_EpochBatches":
-        """Return ``count`` steps starting at ``first``."""
-        size = self.index.shape[1] // self.length.shape[1]
-        slots = slice(first * size, (first + count) * size)
-        length = self.length[:, first : first + count]
-        return _EpochBatches(self.index[:, slots], self.weights[:, slots], length)
+    def part(self, peers: slice | NDArray[np.int64], steps: slice) -> "StepBatches":
+        """Return some steps of some peers; a copy unless ``peers`` is a slice."""
+        at = peers, steps
+        return StepBatches(self.samples[at], self.weights[at], self.length[at])
 
 
 class Batches(Protocol):
@@ -106,7 +102,8 @@ class BatchPlan:
     """Random access to the batches of any peers at any step.
 
     One permutation per peer is cached, that of its current epoch. The epoch follows
-    from the requested step, so a plan can start at any step.
+    from the requested step, so a plan can start at any step. While small rounds are
+    requested in order, the batches of many later rounds are drawn at once.
     """
 
     def __init__(
@@ -161,8 +158,23 @@ class BatchPlan:
         self._slots = self._batch_size - spare // 2 * 2
         self._in_step = unit == 1 and bool((self._batches == self._batches[0]).all())
         # The next expected (peer, first step, count), and batches from that peer on.
-        self._ahead: tuple[tuple[int, int, int], _EpochBatches] | None = None
-        self._whole: tuple[int, _EpochBatches] | None = None  # one epoch, for few peers
+        self._ahead: tuple[tuple[int, int, int], StepBatches] | None = None
+        self._round_steps = local.per_round(self._sizes)
+        self._most_planned = self._plannable_rounds()
+        # The steps of the last request or plan, and the batches of a plan.
+        self._planned: tuple[range, StepBatches | None] = (range(0), None)
+
+    def _plannable_rounds(self) -> int:
+        """Return how many rounds may be planned at once; 0 if none."""
+        steps = self._round_steps
+        if self._full or self._local.augmented:
+            return 0
+        if not self._sizes.all() or (steps != steps[0]).any():
+            return 0
+        if 2 * self._offsets[-1] > _PLANNED:  # every plan sorts all samples again
+            return 0
+        rounds = _PLANNED // int(steps.sum() * self._slots)
+        return rounds if rounds >= _LEAST_PLANNED else 0
 
     def batch(self, peers: NDArray[np.int64], steps: NDArray[np.int64]) -> Batch:
         """Return one batch per peer, padded to the largest batch among them.
@@ -223,36 +235,94 @@ class BatchPlan:
         if self._local.augmented:
             yield from iter_batches(self, peers, first, counts)
             return
-        size, most = self._slots, int(counts[0])
-        found = self._lockstep_batches(peers, first, counts)
+        step, most, batches = int(first[0]), int(counts[0]), self._batches[peers]
+        ends_inside = (first % batches + counts <= batches).all()
+        found = None
+        if counts[-1] == most and first.tolist() == [step] * len(peers):
+            found = self.planned_steps(peers, step, most)
+            found = found or self._lockstep_batches(peers, step, most)
         if found is not None:
             takers, length = [len(peers)] * most, found.length
         else:
-            batches = self._batches[peers]
-            ends_inside = (first % batches + counts <= batches).all()
-            if self._full or not ends_inside or len(peers) * most * size > _AT_ONCE:
+            too_many = len(peers) * most * self._slots > _AT_ONCE
+            if self._full or not ends_inside or too_many:
                 yield from iter_batches(self, peers, first, counts)
                 return
             found = self._gather_batches(peers, first, most)
             taking = counts[:, None] > np.arange(most)
             takers, length = taking.sum(axis=0).tolist(), found.length * taking
         for s, width in enumerate(length.max(axis=0, initial=1).tolist()):
-            part = slice(takers[s]), slice(s * size, s * size + width)
-            yield Batch(found.index[part], found.weights[part])
+            part = slice(takers[s]), s, slice(width)
+            weights = found.weights[part]  # aligned in memory as without a plan
+            yield Batch(found.samples[part], weights if ends_inside else weights.copy())
+
+    def planned_steps(
+        self, peers: NDArray[np.int64], first: int, count: int
+    ) -> StepBatches | None:
+        """Return the round of ``count`` steps from ``first``, if it was drawn ahead.
+
+        Planning begins with the second of two consecutive rounds. Each plan is twice as
+        long as the last one, so that a short training wastes little.
+        """
+        if not self._most_planned or count != self._round_steps[0]:
+            return None
+        steps, planned = self._planned
+        if steps and first == steps.stop:
+            rounds = max(_LEAST_PLANNED, 2 * len(steps) // count)
+            steps = range(first, first + min(rounds, self._most_planned) * count)
+            planned = self._plan_steps(steps)
+        elif not steps.start <= first <= steps.stop - count:
+            steps, planned = range(first, first + count), None
+        self._planned = steps, planned
+        at = first - steps.start
+        return planned and planned.part(peers, slice(at, at + count))
+
+    def _plan_steps(self, steps: range) -> StepBatches:
+        """Return the batches of all peers in these steps, across epochs."""
+        n, size = len(self._sizes), self._slots
+        index = np.empty((n, len(steps) * size), dtype=np.int64)
+        for begin in range(0, n, self._block_peers):
+            batches = self._batches[begin : begin + self._block_peers]
+            for per_epoch in set(batches.tolist()):  # such peers change epochs together
+                peers = begin + np.flatnonzero(batches == per_epoch)
+                epoch, position = divmod(steps.start, per_epoch)
+                epochs = range(epoch, steps[-1] // per_epoch + 1)
+                orders = self._epoch_orders(peers, epochs, per_epoch * size)
+                index[peers] = orders[:, position * size :][:, : index.shape[1]]
+        used = np.arange(steps.start, steps.stop) % self._batches[:, None] * size
+        return self._with_weights(index, np.minimum(self._sizes[:, None] - used, size))
+
+    def _epoch_orders(
+        self, peers: NDArray[np.int64], epochs: range, width: int
+    ) -> NDArray[np.int64]:
+        """Return the samples of one block's peers in order, ``(k, epochs * width)``.
+
+        Each epoch is padded to ``width`` with its last sample.
+        """
+        sizes, starts = self._sizes[peers][:, None], self._offsets[peers][:, None]
+        begin, end = int(starts[0, 0]), int(self._offsets[peers[-1] + 1])
+        who, skip = self._place_in_stream(int(peers[0]))
+        uniforms = self._rng.uniforms_by_round(
+            epochs, end - begin, "batch", who=who, skip=skip
+        )
+        places = np.arange(sizes.max())
+        keys = uniforms.take(starts - begin + np.minimum(places, sizes - 1), axis=1)
+        keys[:, places >= sizes] = 1.0
+        inside = _argsort_uniforms(keys.reshape(-1, len(places)))
+        padded = np.minimum(np.arange(width), sizes - 1)
+        padded += np.arange(len(peers))[:, None] * len(places)
+        orders = starts + inside.reshape(len(epochs), -1).take(padded, axis=1)
+        return orders.swapaxes(0, 1).reshape(len(peers), -1)
 
     def _lockstep_batches(
-        self,
-        peers: NDArray[np.int64],
-        first: NDArray[np.int64],
-        counts: NDArray[np.int64],
-    ) -> _EpochBatches | None:
-        """Return the batches of a chunk of consecutive peers that step in lockstep.
+        self, peers: NDArray[np.int64], step: int, most: int
+    ) -> StepBatches | None:
+        """Return ``most`` batches from ``step`` for a chunk of consecutive peers.
 
         The following chunks are prefetched. The result is None for any other access
         pattern.
         """
-        k, step, most = len(peers), int(first[0]), int(counts[0])
-        begin, batches = int(peers[0]), int(self._batches[0])
+        k, begin, batches = len(peers), int(peers[0]), int(self._batches[0])
         expected, found = self._ahead or (None, None)
         if (
             self._full
@@ -260,30 +330,20 @@ class BatchPlan:
             or (begin and expected != (begin, step, most))
             or step % batches + most > batches
             or not 1 < k <= _AHEAD // (most * self._slots)
-            or counts[-1] != most
-            or first.tolist() != [step] * k
             or peers.tolist() != list(range(begin, begin + k))
         ):
             return None
-        if not begin and len(self._sizes) * batches * self._slots <= _AHEAD:
-            epoch, position = divmod(step, batches)
-            if self._whole is None or self._whole[0] != epoch:
-                many = np.arange(len(self._sizes))
-                starts = np.full(len(many), epoch * batches)
-                self._whole = epoch, self._gather_batches(many, starts, batches)
-            found = self._whole[1].slice_steps(position, most)
-        elif not begin or found is None or len(found.index) < k:
+        if not begin or found is None or len(found.length) < k:
             end = begin + _AHEAD // (k * most * self._slots) * k
             many = np.arange(begin, min(end, len(self._sizes)))
             found = self._gather_batches(many, np.full(len(many), step), most)
-        self._ahead = (begin + k, step, most), found[k:]
-        return _EpochBatches(
-            found.index[:k], found.weights[:k].copy(), found.length[:k]
-        )
+        self._ahead = (begin + k, step, most), found.part(slice(k, None), slice(None))
+        own = found.part(slice(k), slice(None))
+        return own._replace(weights=own.weights.copy())
 
     def _gather_batches(
         self, peers: NDArray[np.int64], first: NDArray[np.int64], most: int
-    ) -> _EpochBatches:
+    ) -> StepBatches:
         """Return ``most`` steps per peer from ``first``; empty after its epoch ends."""
         size = self._slots
         epoch, position = np.divmod(first, self._batches[peers])
@@ -293,13 +353,19 @@ class BatchPlan:
         sizes = self._sizes[peers][:, None]
         at = (position * size)[:, None] + np.arange(most * size)
         index = self._order[self._offsets[peers][:, None] + np.minimum(at, sizes - 1)]
-        filled = at < sizes
-        count = length = np.clip(sizes - at[:, ::size], 0, size)
+        return self._with_weights(index, np.clip(sizes - at[:, ::size], 0, size))
+
+    def _with_weights(
+        self, index: NDArray[np.int64], length: NDArray[np.int64]
+    ) -> StepBatches:
+        """Return the batches that hold these samples; see ``StepBatches``."""
+        samples = index.reshape(*length.shape, self._slots)
+        count, filled = length, np.arange(self._slots) < length[..., None]
         if not self._all_kept:
-            counted = (filled & self._counted[index]).reshape(len(peers), most, size)
-            count, filled = counted.sum(axis=2), filled & self._keep[index]
-        weights = filled / np.repeat(np.maximum(count, 1), size, axis=1)
-        return _EpochBatches(index, weights, length)
+            count = (filled & self._counted[samples]).sum(axis=2)
+            filled &= self._keep[samples]
+        weights = np.where(filled, 1 / np.maximum(count, 1)[..., None], 0.0)
+        return StepBatches(samples, weights, length)
 
     def poisson_batches(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
         """Return the Poisson-subsampled batches of round t; any of them may be empty.
@@ -330,15 +396,15 @@ class BatchPlan:
 
     def _uniforms(self, first: int, key: int, count: int) -> NDArray[np.float64]:
         """Return ``count`` uniforms of an epoch or round, from peer ``first`` on."""
-        block = int(first) // self._block_peers
+        who, skip = self._place_in_stream(first)
+        return self._rng.numpy("batch", who=who, round=key, skip=skip).random(count)
+
+    def _place_in_stream(self, peer: int) -> tuple[str, int]:
+        """Return the stream of a peer's block, and the draws before the peer's."""
+        block = peer // self._block_peers
         origin = self._offsets[block * self._block_peers]
         name = block if self._blocks is None else int(self._blocks[block])
-        return self._rng.numpy(
-            "batch",
-            who=f"block:{name}",
-            round=key,
-            skip=int(self._offsets[first] - origin),
-        ).random(count)
+        return f"block:{name}", int(self._offsets[peer] - origin)
 
     def _block_uniforms(
         self, entering: NDArray[np.int64], epoch: int

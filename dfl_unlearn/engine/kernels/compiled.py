@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.batch_sampling import Batch, StepBatches
 from dfl_unlearn.engine.kernels.compiler import load_library
 from dfl_unlearn.engine.kernels.interface import Figures, StepRule, StoreKernel
 from dfl_unlearn.errors import InvalidArgumentError
@@ -76,6 +76,25 @@ class _Peers(ctypes.Structure):
     ]
 
 
+class _RoundArguments:
+    """The C structs for the steps of k peers, and the arrays that they point to.
+
+    ``index`` and ``weights`` have shape ``(k, steps, slots)``. The rows of ``figures``
+    are the arrays of ``_Peers``, and ``slots`` are its parameters and velocities.
+    """
+
+    def __init__(self, k: int, steps: int, slots: int) -> None:
+        index, weights = (np.zeros((steps, k, slots), t) for t in (np.int64, float))
+        self.index, self.weights = index.swapaxes(0, 1), weights.swapaxes(0, 1)
+        self.batches = (_Batch * steps)()
+        for s in range(steps):
+            places = index[s].ctypes.data, weights[s].ctypes.data, None
+            self.batches[s] = _Batch(*places, k, slots, 0)
+        self.figures = np.zeros((5, k))
+        self.peers = _Peers((), *(row.ctypes.data for row in self.figures))
+        self.slots = self.peers.slots[0], self.peers.slots[1]
+
+
 class AdamOptions(NamedTuple):
     """The arguments of torch's ``Adam``, or with ``decoupled`` of its ``AdamW``."""
 
@@ -126,6 +145,7 @@ class CompiledKernel(StoreKernel):
         ]
         self._masked = sum(op.size for op in self._dropouts)
         self._work = [_workspace(self._library, self._model) for _ in range(threads)]
+        self._arguments: dict[tuple[int, ...], _RoundArguments] = {}  # by shape
 
     def use_store(self, inputs: Tensor, labels: Tensor) -> None:
         """Make later batches index these samples, of the first store's dtype."""
@@ -166,6 +186,34 @@ class CompiledKernel(StoreKernel):
         slots = [params] if velocity is None else [params, velocity]
         return self._run_steps(self._rule, slots, batches, rates, scale)
 
+    def planned_steps(
+        self,
+        params: Tensor,
+        batches: StepBatches,
+        rates: NDArray[np.float64],
+        scale: NDArray[np.float64],
+        velocity: Tensor | None,
+    ) -> tuple[Figures, Figures]:
+        """Like ``steps`` without dropout or idle peers, but reusing the C structs.
+
+        Building them takes longer than the steps of a small round.
+        """
+        shape = batches.samples.shape
+        if shape not in self._arguments:
+            self._arguments[shape] = _RoundArguments(*shape)
+        given = self._arguments[shape]
+        given.index[...], given.weights[...] = batches.samples, batches.weights
+        given.figures[0], given.figures[1], given.figures[3:] = rates, scale, 0.0
+        for slot, rows in zip(given.slots, (params, velocity), strict=True):
+            if rows is None:
+                slot.at = None
+                continue
+            stride, adjacent = rows.stride()
+            assert (rows.dtype, rows.shape[0], adjacent) == (self._dtype, shape[0], 1)
+            slot.at, slot.stride = rows.data_ptr(), stride
+        self._train(self._rule, given.peers, given.batches)
+        return given.figures[3].copy(), given.figures[4].copy()
+
     def adam_steps(
         self,
         adam: AdamOptions,
@@ -205,14 +253,14 @@ class CompiledKernel(StoreKernel):
         one = taken[0].index.size * self._masked * self._dtype.itemsize
         count = max(1, _MASK_BYTES // max(one, 1))
         for first in range(0, len(taken), count):
-            self._run_threads(rule, peers, taken[first : first + count])
+            self._run_batches(rule, peers, taken[first : first + count])
             peers.losses = later
         for slot, moved in zip(slots, whole, strict=True):
             if moved is not slot:
                 slot.copy_(moved)
         return figures[3], figures[4]
 
-    def _run_threads(
+    def _run_batches(
         self, rule: _Rule, peers: _Peers, batches: Sequence[Batch]
     ) -> None:
         index = np.concatenate([b.index for b in batches], axis=None, dtype=np.int64)
@@ -224,7 +272,11 @@ class CompiledKernel(StoreKernel):
             places = rows + at, shares + at, masks[s].data_ptr() if masks else None
             taken[s] = _Batch(*places, *batch.index.shape, self._masked)
             at += 8 * batch.index.size
-        threads = min(len(self._work), max(len(batch.index) for batch in batches))
+        self._train(rule, peers, taken)
+
+    def _train(self, rule: _Rule, peers: _Peers, taken: "ctypes.Array[_Batch]") -> None:
+        """Call ``train`` of ``c/steps.c``, dividing the peers among the threads."""
+        threads = min(len(self._work), taken[0].peers)
 
         def train(thread: int) -> None:
             given = self._model, self._work[thread].layers, rule, peers, taken

@@ -17,30 +17,42 @@ from dfl_unlearn.engine.kernels.compiler import built_libraries, load_library
 
 _LEAST_COLUMNS = 256  # fewer do not repay the call
 _TESTED_ROWS = 70  # and neighbours per row, beyond any unrolling in PyTorch's product
+_Slot = ctypes.c_int64 * 2
 
-Product = Callable[[Tensor, Tensor, Tensor], None]
+Product = Callable[["SparseLayout", Tensor, Tensor], None]
 
 
-def compiled_product(weights: Tensor, params: Tensor, out: Tensor) -> bool:
+class SparseLayout:
+    """A CSR tensor as the struct ``Sparse`` of ``c/mixing.h``, five 64-bit words."""
+
+    def __init__(self, weights: Tensor) -> None:
+        """Describe the tensor, which this object keeps alive."""
+        parts = weights.crow_indices(), weights.col_indices(), weights.values()
+        self.weights, self.shape = weights, tuple(weights.shape)
+        self.dtype_name = str(weights.dtype).removeprefix("torch.")
+        self.is_valid = parts[1].dtype == torch.int64 and parts[2].is_contiguous()
+        self.struct = (ctypes.c_int64 * 5)(*self.shape, *(x.data_ptr() for x in parts))
+
+
+def compiled_product(layout: SparseLayout, params: Tensor, out: Tensor) -> bool:
     """Write ``weights @ params`` to ``out`` if C may do it; return whether it did.
 
     Nothing is compiled for this alone, and PyTorch is preferred with several threads.
     """
-    name = str(params.dtype).removeprefix("torch.")
+    (rows, columns), size = layout.shape, params.shape[1]
     if (
-        name not in built_libraries()
+        layout.dtype_name not in built_libraries()
+        or not layout.is_valid
         or torch.get_num_threads() > 1
-        or params.shape[1] < _LEAST_COLUMNS
-        or (weights.shape[1], out.shape[1]) != params.shape
-        or len(out) != weights.shape[0]
-        or weights.col_indices().dtype != torch.int64
-        or not weights.dtype == params.dtype == out.dtype
-        or not all(x.is_cpu and x.stride(1) == 1 for x in (params, out))
-        or not weights.values().is_contiguous()
+        or size < _LEAST_COLUMNS
+        or (params.shape, out.shape) != ((columns, size), (rows, size))
+        or not layout.weights.dtype == params.dtype == out.dtype
+        or not (params.is_cpu and out.is_cpu)
+        or not params.stride(1) == out.stride(1) == 1
     ):
         return False
-    if product := _matching_product(name):
-        product(weights, params, out)
+    if product := _matching_product(layout.dtype_name):
+        product(layout, params, out)
     return product is not None
 
 
@@ -56,17 +68,17 @@ def _matching_product(dtype: str) -> Product | None:
     torch.addmm(wanted, weights, params, beta=0, out=wanted)
     for fused in (False, True):
         product = functools.partial(_multiply, load_library(dtype), fused)
-        product(weights, params, found)
+        product(SparseLayout(weights), params, found)
         if found.numpy().tobytes() == wanted.numpy().tobytes():
             return product
     return None
 
 
 def _multiply(
-    library: ctypes.CDLL, fused: bool, weights: Tensor, params: Tensor, out: Tensor
+    library: ctypes.CDLL, fused: bool, layout: SparseLayout, params: Tensor, out: Tensor
 ) -> None:
-    """Call ``mix`` of ``c/mixing.h``, whose structs consist of 64-bit words."""
-    parts = weights.crow_indices(), weights.col_indices(), weights.values()
-    sparse = (ctypes.c_int64 * 5)(*weights.shape, *(x.data_ptr() for x in parts))
-    slots = [(ctypes.c_int64 * 2)(x.data_ptr(), x.stride(0)) for x in (params, out)]
-    library.mix(sparse, *slots, ctypes.c_int64(params.shape[1]), ctypes.c_int64(fused))
+    """Call ``mix`` of ``c/mixing.h``."""
+    source = _Slot(params.data_ptr(), params.stride(0))
+    target = _Slot(out.data_ptr(), out.stride(0))
+    size = ctypes.c_int64(params.shape[1])
+    library.mix(layout.struct, source, target, size, ctypes.c_int64(fused))

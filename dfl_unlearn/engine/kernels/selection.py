@@ -1,9 +1,8 @@
 """Kernel selection, based on the model and the size of a round.
 
-The choice does not depend on timings, on whether the C library is cached, on the number
-of rounds or on forgotten samples. A run that is extended or retrained therefore uses
-the same kernel, with the same bitwise results, as if it had been trained that way from
-the start.
+The choice depends neither on timings, nor on whether the C library is cached, nor on
+forgotten samples. A run records its kernel, and keeps it when it is resumed, extended,
+replayed or retrained.
 """
 
 import logging
@@ -48,6 +47,7 @@ _log = logging.getLogger(__name__)
 _PRODUCTS = 3_000_000  # forward multiplications, over all peers
 _STEPS = 64  # over all peers, if each is a torch call; four times as many in NumPy
 _STEPS_OF_A_RUN = 2000  # as torch calls, they take about a second
+_STACKED_STEPS_OF_A_RUN = 2**14  # the same in NumPy, with one retraining
 _LARGEST = 2**19  # parameters; BLAS is faster once they exceed the cache
 _VECTOR = 8  # SIMD width; each leftover element takes 16 times as long
 _OF_A_CALL = 150_000  # scalar products that cost as much as a small torch step
@@ -60,11 +60,14 @@ def with_auto_kernel_resolved(
     model: FlatModel,
     config: SimulationConfig,
     recorded: str | None = None,
+    *,
+    imported: bool = False,
 ) -> SimulationConfig:
     """Return the configuration with ``auto`` resolved to a kernel name.
 
     ``recorded`` is the kernel of an earlier part of the run. It is reused unless
-    ``auto`` chose it and it cannot run here.
+    ``auto`` chose it and it cannot run here. An ``imported`` run has recorded none. So
+    that its stored requests replay, it leaves ``stacked`` only for large rounds.
 
     Raises:
         DependencyError: If a C kernel is requested and cannot be built.
@@ -78,7 +81,7 @@ def with_auto_kernel_resolved(
         kernel_speeds_up_a_layer(name, data, model)
     if config.kernel in ("auto", "probe"):
         if recorded is None:
-            name = _find_faster_kernel(data, model, config, name) or name
+            name = _find_faster_kernel(data, model, config, name, imported) or name
         elif _is_kernel_available(recorded, model, config):
             name = recorded
     if config.precision == "bfloat16":
@@ -248,7 +251,11 @@ def program_for_inference(
 
 
 def _find_faster_kernel(
-    data: PeerData, model: FlatModel, config: SimulationConfig, usual: str
+    data: PeerData,
+    model: FlatModel,
+    config: SimulationConfig,
+    usual: str,
+    imported: bool,
 ) -> str | None:
     """Return a kernel faster than the default if the run is large, else None."""
     if config.precision == "bfloat16":  # its convolutions are fastest in this format
@@ -269,8 +276,9 @@ def _find_faster_kernel(
     large = (
         steps.sum() >= _STEPS * (4 if stacked else 1) or total * model.size >= _PRODUCTS
     )
-    long = config.rounds * steps.sum() >= _STEPS_OF_A_RUN
-    if stacked and not large:
+    least = _STACKED_STEPS_OF_A_RUN if stacked else _STEPS_OF_A_RUN
+    long = config.rounds * steps.sum() >= least
+    if stacked and not large and (imported or not long):
         return None
     program = trace_training_step(model, tuple(data.store.inputs.shape[1:]))
     if (

@@ -45,6 +45,7 @@ from dfl_unlearn.engine.messages.transport import HEADER_BYTES, MessageLog
 from dfl_unlearn.engine.personal_layers import sent_size
 from dfl_unlearn.engine.trainers.interface import (
     message_bytes,
+    samples_clients,
     trainer_mixing_topologies,
 )
 from dfl_unlearn.topology.graph import Topology
@@ -135,6 +136,7 @@ class TrainingClock:
         self._schedule = trainer_mixing_topologies(config.trainer, setup.schedule)
         self._form = config.trainer.form
         self._ahead, self._participants = setup.ahead, setup.participants
+        self._samples_clients = samples_clients(config.trainer)
         self._faults, self._first = setup.draws, first
         if config.faults and setup.draws is None:
             self._faults = FaultRealization.of(config.faults, self._schedule, setup.rng)
@@ -167,7 +169,9 @@ class TrainingClock:
         while self._round <= t:
             if self._faults is None:
                 links, ways = self._messages_and_transit_times(self._round)
-                seconds = self._seconds * self._participants(self._round)
+                seconds = self._seconds
+                if self._samples_clients:
+                    seconds = seconds * self._participants(self._round)
                 self._clocks.round(self._form, seconds, links, ways)
             else:
                 self._advance_with_faults(self._faults.at(self._round + self._ahead))

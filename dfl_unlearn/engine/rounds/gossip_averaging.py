@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.device import to_device
-from dfl_unlearn.engine.kernels.compiled_mixing import compiled_product
+from dfl_unlearn.engine.kernels.compiled_mixing import SparseLayout, compiled_product
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
 
@@ -161,6 +161,20 @@ class EqualRows:
         return torch.index_select(means, 0, self.source, out=out)
 
 
+class SparseWeights:
+    """A matrix from ``as_csr``, examined once for many products on the CPU."""
+
+    def __init__(self, weights: Tensor) -> None:
+        """Prepare the product."""
+        self._weights, self._layout = weights, SparseLayout(weights)
+
+    def into(self, out: Tensor, params: Tensor) -> Tensor:
+        """Write the product with ``(N, P)`` rows to ``out``, shape ``(n, P)``."""
+        if compiled_product(self._layout, params, out):
+            return out
+        return mix_in_torch(params, self._weights, out)
+
+
 def with_equal_rows(topology: Topology, dtype: str) -> Topology:
     """Return a new run's topology, with weights of exactly 1/N if all are that nearly.
 
@@ -176,7 +190,7 @@ def with_equal_rows(topology: Topology, dtype: str) -> Topology:
     return replace(topology, weights=sp.csr_array(np.full((n, n), 1 / n)))
 
 
-Weights = Tensor | DeviceWeights | EqualRows
+Weights = Tensor | DeviceWeights | EqualRows | SparseWeights
 
 
 def mix(params: Tensor, weights: Weights, *, out: Tensor | None = None) -> Tensor:
@@ -189,12 +203,10 @@ def mix(params: Tensor, weights: Weights, *, out: Tensor | None = None) -> Tenso
     if out is None:
         out = torch.empty_like(params)
     if isinstance(weights, Tensor) and weights.is_sparse_csr and weights.is_cpu:
-        weights = EqualRows.of(weights) or weights
-    if not isinstance(weights, Tensor):
-        return weights.into(out, params)
-    if compiled_product(weights, params, out):
-        return out
-    return mix_in_torch(params, weights, out)
+        weights = EqualRows.of(weights) or SparseWeights(weights)
+    if isinstance(weights, Tensor):
+        return mix_in_torch(params, weights, out)
+    return weights.into(out, params)
 
 
 def mix_in_torch(params: Tensor, weights: Tensor, out: Tensor) -> Tensor:

@@ -515,12 +515,28 @@ class LocalWork:
             return self._run_external_local_steps(t, peers, params, idle)
         scale = self._gradient_scale_factors(t, peers)
         rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
+        if idle is None and self._takes_planned_steps:
+            plan, count = cast(BatchPlan, self._plan), int(self.steps[0])
+            if planned := plan.planned_steps(peers, t * count, count):
+                run = cast(CompiledKernel, self._kernel).planned_steps
+                loss, norms = run(params, planned, rates, scale, velocity)
+                first = Batch(planned.samples[:, 0], planned.weights[:, 0])
+                return mark_empty_batches(loss, first), norms
         batches = self._round_batches(t, peers, idle)
         first = next(batches)
         by_gradient = self._weighs_part_of_gradients
         steps = self._sgd_steps_by_gradient if by_gradient else self._kernel.steps
         loss, norms = steps(params, chain([first], batches), rates, scale, velocity)
         return mark_empty_batches(loss, first), norms
+
+    @cached_property
+    def _takes_planned_steps(self) -> bool:
+        """Whether the kernel can take a round's batches in one array."""
+        return (
+            isinstance(self._kernel, CompiledKernel)
+            and isinstance(self._plan, BatchPlan)
+            and not (self.model.random or self._weighs_part_of_gradients)
+        )
 
     def _round_batches(
         self, t: int, peers: NDArray[np.int64], idle: NDArray[np.bool_] | None

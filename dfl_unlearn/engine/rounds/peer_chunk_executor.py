@@ -1,8 +1,9 @@
 """A trainer's view of a chunk of peers: their state and their local work."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -31,12 +32,15 @@ def local_step_state_names(local: LocalSteps) -> tuple[str, ...]:
     return (*momentum, *torch_optimizer_state_names(local))
 
 
-@contextmanager
-def restoring_idle_rows(arrays: Iterable[Tensor], idle: Index | None) -> Iterator[None]:
+def restoring_idle_rows(
+    arrays: Iterable[Tensor], idle: Index | None
+) -> AbstractContextManager[None]:
     """Undo all changes to the rows of peers that are idle in this round."""
-    if idle is None:
-        yield
-        return
+    return nullcontext() if idle is None else _restoring_rows(arrays, idle)
+
+
+@contextmanager
+def _restoring_rows(arrays: Iterable[Tensor], idle: Index) -> Iterator[None]:
     which = torch.from_numpy(idle)
     saved = [(rows, rows[which]) for rows in arrays]
     yield
@@ -44,28 +48,37 @@ def restoring_idle_rows(arrays: Iterable[Tensor], idle: Index | None) -> Iterato
         rows[which] = values
 
 
+class ChunkPlaces(NamedTuple):
+    """A chunk's positions among a shard's held rows and among its own.
+
+    Each is a slice if the positions are contiguous.
+    """
+
+    held: Index | slice
+    own: Index | slice
+
+    @classmethod
+    def of(cls, chunk: Index, places: Index) -> "ChunkPlaces":
+        """Locate a chunk, given the positions of the own rows among the held ones."""
+        return cls(*(index_to_slice(rows) or rows for rows in (places[chunk], chunk)))
+
+
 class ChunkRows:
     """A chunk's state by name: views if its rows are contiguous, else copies."""
 
     def __init__(
-        self,
-        state: dict[str, Tensor],
-        kept: dict[str, Tensor],
-        places: Index,
-        chunk: Index,
+        self, state: dict[str, Tensor], kept: dict[str, Tensor], places: ChunkPlaces
     ) -> None:
         """Index the held rows of mixed tensors and the local rows of the others."""
-        self._state, self._kept = state, kept
-        self._places, self._chunk = places, chunk
+        self._state, self._kept, self._places = state, kept, places
         self._taken: dict[str, Tensor] = {}
 
     def __getitem__(self, name: str) -> Tensor:
         """Return ``params`` or a slot."""
         if name not in self._taken:
             whole, index = self._locate(name)
-            together = index_to_slice(index)
-            if together is not None:
-                self._taken[name] = whole[together]
+            if isinstance(index, slice):
+                self._taken[name] = whole[index]
             elif whole.device.type == "cpu":
                 self._taken[name] = take_rows(whole, index)
             else:
@@ -76,17 +89,17 @@ class ChunkRows:
         """Write any copied rows back to the state."""
         for name, rows in self._taken.items():
             whole, index = self._locate(name)
-            if index_to_slice(index) is not None:
+            if isinstance(index, slice):
                 continue
             if whole.device.type == "cpu":
                 put_rows(whole, index, rows)
             else:
                 whole[to_device(index, whole.device)] = rows
 
-    def _locate(self, name: str) -> tuple[Tensor, Index]:
+    def _locate(self, name: str) -> tuple[Tensor, Index | slice]:
         if name in self._state:
-            return self._state[name], self._places[self._chunk]
-        return self._kept[name], self._chunk
+            return self._state[name], self._places.held
+        return self._kept[name], self._places.own
 
 
 @dataclass(frozen=True)
@@ -177,7 +190,7 @@ class ChunkExecutor:
         if local.reset_optimizer:  # the slots stay zero, which is a new optimizer
             state = {name: slot.zero_().clone() for name, slot in state.items()}
         with restoring_idle_rows((params, *state.values()), undone):
-            if torch_optimizer_state_names(local):
+            if local.optimizer != "sgd":
                 told = work.torch_optimizer_round(t, self.chunk, params, state, skipped)
             else:
                 told = work.round(t, self.chunk, params, state.get("momentum"), skipped)

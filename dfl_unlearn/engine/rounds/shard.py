@@ -21,7 +21,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.array_types import Index
 from dfl_unlearn._core.arrays import allocate_uninitialized, index_to_slice, take_rows
-from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.device import device_of, to_device, to_numpy
 from dfl_unlearn.engine.failures.faults_per_shard import (
     OWN_CHECKPOINT,
@@ -33,6 +33,7 @@ from dfl_unlearn.engine.personal_layers import unaveraged_layer_slices
 from dfl_unlearn.engine.rounds.gossip_averaging import (
     DeviceWeights,
     EqualRows,
+    SparseWeights,
     Weights,
     as_csr,
     average,
@@ -43,6 +44,7 @@ from dfl_unlearn.engine.rounds.gossip_averaging import (
 from dfl_unlearn.engine.rounds.local_training import LocalWork
 from dfl_unlearn.engine.rounds.peer_chunk_executor import (
     ChunkExecutor,
+    ChunkPlaces,
     ChunkRows,
     local_step_state_names,
     restoring_idle_rows,
@@ -143,6 +145,8 @@ class Shard:
         self._combine = optional_method(config.trainer, "combine")
         self._oldest = config.faults.oldest
         self._faults: ShardFaults | None = None
+        built_in = trainers.find(config.trainer) in ("d-sgd", "dp-gossip")
+        self._ends_with_mixing = built_in and config.trainer.form == "atc"
 
     def load(
         self, links: ShardLinks, params: Tensor, slots: Mapping[str, Tensor], t: int
@@ -225,8 +229,8 @@ class Shard:
         inbox = self._inbox_if_needed()
         with np.errstate(over="ignore", invalid="ignore"):
             whole = self._all_at_once if inbox is None else None
-            if self._equal_rows and inbox is None and self._faults is None:
-                whole = self._equal_rows
+            if self._without_faults and inbox is None and self._faults is None:
+                whole = self._without_faults
             if whole is not None:
                 for name in self._trainer.mixed:
                     self._mix(name, *whole)
@@ -235,7 +239,7 @@ class Shard:
                     self._mix(name, place, weights)
                     if inbox is not None and name not in self._numbers:
                         self._aggregate_messages(name, inbox, _block_peers(block), t)
-                for chunk, work in block:
+                for chunk, work in () if self._ends_with_mixing else block:
                     old = self._rows(self._state, chunk)
                     new = self._rows(self._next, chunk)
                     with self._masking_idle_peers(new, work) as now:
@@ -432,12 +436,13 @@ class Shard:
 
     def _set_links(self, links: ShardLinks) -> None:
         places = np.searchsorted(links.held, links.own)
+        self._chunk_places: dict[int, ChunkPlaces] = {}  # by the id of a chunk
         self._links, self._places = links, places
         dtype, rows = self._config.torch_dtype, links.weights
         blocks: Sequence[Tensor | DeviceWeights]
         # One product reads each row once, not once per block with a neighbour of it.
         self._all_at_once: tuple[slice, Weights] | None = None
-        self._equal_rows: tuple[slice, Weights] | None = None
+        self._without_faults: tuple[slice, Weights] | None = None
         if self._config.device == "cpu":
             whole = as_csr(rows.copy(), dtype)  # a worker's links are read-only
             blocks = row_blocks(whole, self._peers)
@@ -446,7 +451,9 @@ class Shard:
                 self._all_at_once = slice(0, len(places)), whole
             together = index_to_slice(places)
             if plain and together and (equal := EqualRows.of(whole)):
-                self._equal_rows = together, equal
+                self._without_faults = together, equal
+            elif self._all_at_once:
+                self._without_faults = self._all_at_once[0], SparseWeights(whole)
         else:
             blocks = [DeviceWeights(rows[p], dtype, self._device) for p in self._peers]
         self._mixing = [
@@ -458,7 +465,9 @@ class Shard:
         return allocate_uninitialized(shape, dtype, self._device).zero_()
 
     def _rows(self, state: dict[str, Tensor], chunk: Index) -> ChunkRows:
-        return ChunkRows(state, self._kept, self._places, chunk)
+        if id(chunk) not in self._chunk_places:
+            self._chunk_places[id(chunk)] = ChunkPlaces.of(chunk, self._places)
+        return ChunkRows(state, self._kept, self._chunk_places[id(chunk)])
 
     def _collect_report(self, chunk: Index, report: Report | None) -> None:
         if report is not None:

@@ -80,7 +80,7 @@ def train_to_best_round(
             f"{config.patience}; give the data a test set"
         )
     tracker = _BestRoundTracker(plan.execution, config.patience)
-    config = with_fixed_lr_schedule(config)
+    plan, config = plan.with_kernel_fixed(), with_fixed_lr_schedule(config)
     with contextlib.suppress(_PatienceExhaustedError):
         train(
             replace(plan, config=config),

@@ -91,7 +91,8 @@ class TrainingPlan:
     ``config`` loses the record parts that private training must not store.
     ``arithmetic`` fixes the kernel, chunks and scoring, as an earlier part of the run
     used them; missing keys are chosen, and keys set to None are not used. ``topology``
-    and ``data`` include the peers of ``joins``.
+    and ``data`` include the peers of ``joins``. ``imported`` is that of a run which the
+    plan continues or repeats.
     """
 
     topology: Topology
@@ -101,6 +102,7 @@ class TrainingPlan:
     execution: ExecutionConfig = field(default_factory=ExecutionConfig)
     arithmetic: Mapping[str, Any] = field(default_factory=dict)
     joins: tuple[Join, ...] = ()
+    imported: bool = False
 
     def __post_init__(self) -> None:
         """Fix the noise for the planned rounds, and restrict the record."""
@@ -111,7 +113,14 @@ class TrainingPlan:
     def kernel_config(self) -> SimulationConfig:
         """``config`` with the kernel resolved; lazy, since that may compile C code."""
         recorded = self.arithmetic.get("kernel")
-        return with_auto_kernel_resolved(self.data, self.model, self.config, recorded)
+        return with_auto_kernel_resolved(
+            self.data, self.model, self.config, recorded, imported=self.imported
+        )
+
+    def with_kernel_fixed(self) -> "TrainingPlan":
+        """Return the plan with a kernel that stays if its rounds are changed."""
+        kernel = {"kernel": self.kernel_config.kernel}
+        return replace(self, arithmetic={**self.arithmetic, **kernel})
 
     def check_memory(self, *, stored: bool) -> None:
         """Raise if training, with a run folder if ``stored``, would not fit."""

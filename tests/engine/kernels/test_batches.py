@@ -239,3 +239,64 @@ def test_a_chunks_weights_lie_alike_whatever_was_looked_up_with_them(
             )
             places = [row.ctypes.data // 8 % 2 for row in first.weights]
             assert places == [i * most * batch_size % 2 for i in range(3)]
+
+
+def plans_with_and_without_planning(batch_size, steps, blocks=None):
+    keep = np.arange(OFFSETS[-1]) % 5 > 0
+    planned, plain = (
+        BatchPlan(
+            offsets=OFFSETS,
+            keep=keep,
+            counted=keep | (np.arange(len(keep)) % 2 == 0),
+            local=LocalSteps(batch_size=batch_size, steps=steps),
+            rng=RngTree(5),
+            block_peers=4,
+            blocks=blocks,
+        )
+        for _ in range(2)
+    )
+    plain._most_planned = 0
+    return planned, plain
+
+
+@pytest.mark.parametrize(("batch_size", "steps"), [(16, 2), (7, 3), (5, 1), (67, 2)])
+@pytest.mark.parametrize("blocks", [None, np.array([2, 7])])
+def test_planned_rounds_have_the_batches_and_alignment_of_single_ones(
+    batch_size, steps, blocks
+):
+    planned, plain = plans_with_and_without_planning(batch_size, steps, blocks)
+    for t in (*range(3, 40), 9, 8, 9, 10, 11):
+        for peers in map(np.array, ([0, 1, 2], [3], [5, 4])):
+            counts = np.full(len(peers), steps)
+            found, wanted = (
+                list(each.iter_step_batches(peers, t * counts, counts))
+                for each in (planned, plain)
+            )
+            for a, b in zip(found, wanted, strict=True):
+                np.testing.assert_array_equal(a.index, b.index)
+                np.testing.assert_array_equal(a.weights, b.weights)
+                for x, y in zip(a.weights, b.weights, strict=True):
+                    assert (x.ctypes.data - y.ctypes.data) % 16 == 0
+    assert planned.planned_steps(peers, 11 * steps, steps) is not None
+
+
+def test_plans_grow_with_the_training_up_to_a_limit():
+    planned, _ = plans_with_and_without_planning(1024, 100)
+    assert planned._most_planned == 0
+    planned, _ = plans_with_and_without_planning(64, 20)
+    lengths = {}
+    for t in range(50):
+        planned.planned_steps(np.arange(6), 20 * t, 20)
+        steps = planned._planned[0]
+        lengths[steps.start // 20] = len(steps) // 20
+    assert lengths == {0: 1, 1: 4, 5: 8, 13: 16, 29: 17, 46: 17}
+
+
+@pytest.mark.parametrize("skip", [0, 3, 4, 21])
+def test_uniforms_of_many_rounds_are_those_of_their_generators(skip):
+    rng, rounds = RngTree("5/a"), range(7, 11)
+    wanted = [
+        rng.numpy("batch", who="block:2", round=t, skip=skip).random(9) for t in rounds
+    ]
+    found = rng.uniforms_by_round(rounds, 9, "batch", who="block:2", skip=skip)
+    np.testing.assert_array_equal(found, wanted)

@@ -39,7 +39,8 @@ def test_both_variants_compute_the_product(dtype, fused):
     weights = as_csr(load_topology("star", n=9).weights, dtype)
     rows = torch.randn(9, 301, dtype=dtype, generator=torch.Generator())
     library, out = load_library(str(dtype)[6:]), torch.empty_like(rows)
-    compiled_mixing._multiply(library, fused, weights, rows, out)
+    layout = compiled_mixing.SparseLayout(weights)
+    compiled_mixing._multiply(library, fused, layout, rows, out)
     torch.testing.assert_close(out, weights.to_dense() @ rows)
 
 

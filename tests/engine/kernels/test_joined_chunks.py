@@ -9,6 +9,7 @@ from networks import blobs, needs_a_compiler
 from dfl_unlearn import ForgetRequest, LocalSteps, SimulationConfig, simulate
 from dfl_unlearn.engine.failures.fault_models import MarkovChurn
 from dfl_unlearn.engine.failures.plan import FaultPlan
+from dfl_unlearn.engine.kernels import batch_sampling
 from dfl_unlearn.engine.rounds import local_training
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
@@ -51,3 +52,19 @@ def test_only_neighbours_are_joined_and_only_where_no_bit_changes():
     adam, unequal = LocalSteps(optimizer="adam"), LocalSteps(batch_size=2, epochs=1.0)
     for fields in ({"kernel": "stacked"}, {"local": adam}, {"local": unequal}):
         assert len(joined(replace(CONFIG, **fields))) == 5
+
+
+@pytest.mark.parametrize("kernel", ["compiled", "stacked"])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"local": LocalSteps(batch_size=3, steps=2, momentum=0.5), "threads": 2},
+        {"local": LocalSteps(batch_size=1), "peer_weighting": "updates"},
+        {"faults": FAULTS},
+    ],
+)
+def test_planned_rounds_give_the_digest_of_single_ones(kernel, fields, monkeypatch):
+    config = replace(CONFIG, rounds=7, kernel=kernel, **fields)
+    planned = simulate("ring", DATA, "mlp", config)
+    monkeypatch.setattr(batch_sampling, "_PLANNED", 0)
+    assert simulate("ring", DATA, "mlp", config).digest == planned.digest

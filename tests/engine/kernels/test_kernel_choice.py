@@ -18,6 +18,7 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.kernels import selection
+from dfl_unlearn.engine.trained_run import continuation_config
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
@@ -95,7 +96,7 @@ def test_the_kernel_follows_model_and_round(
     monkeypatch.setattr(selection, "is_library_available", lambda _: True)
     short = SimulationConfig(rounds=2, local=LocalSteps(batch_size=1))
     assert chosen(short) == small
-    repays = small != "stacked" and large == "compiled"
+    repays = large == "compiled"
     assert chosen(replace(short, rounds=10**6)) == (large if repays else small)
     assert (
         chosen(LARGE)
@@ -104,6 +105,46 @@ def test_the_kernel_follows_model_and_round(
     )
     monkeypatch.setattr(selection, "is_library_available", lambda _: False)
     assert chosen(LARGE) == without_a_compiler
+
+
+@pytest.fixture
+def long_from_ten_rounds(monkeypatch):
+    monkeypatch.setattr(selection, "_STACKED_STEPS_OF_A_RUN", 10 * DATA.n)
+
+
+@needs_a_compiler
+@chooses_compiled
+@pytest.mark.parametrize(("rounds", "kernel"), [(9, "stacked"), (10, "compiled")])
+def test_a_run_keeps_the_kernel_of_its_first_length(
+    rounds, kernel, long_from_ten_rounds, tmp_path
+):
+    config = SimulationConfig(rounds=rounds)
+    run = simulate("ring", DATA, "logistic", config, folder=tmp_path / "run")
+    longer = resume(tmp_path / "run", rounds=12)
+    reference = retrain(longer, DATA.without(ForgetRequest.whole_peer(2)))
+    assert {kernel_of(each) for each in (run, longer, reference)} == {kernel}
+
+
+@needs_a_compiler
+@chooses_compiled
+def test_a_run_that_stops_early_records_the_kernel_that_trained_it(
+    long_from_ten_rounds,
+):
+    local = LocalSteps(learning_rate=1e-9)  # the first score stays the best
+    config = SimulationConfig(rounds=20, evaluate_every=1, patience=2, local=local)
+    run = simulate("ring", DATA, "logistic", config)
+    assert run.config.rounds < 10
+    assert kernel_of(run) == "compiled"
+
+
+@needs_a_compiler
+@chooses_compiled
+def test_a_long_run_without_a_recorded_kernel_stays_stacked(long_from_ten_rounds):
+    trained = simulate("ring", DATA, "logistic", SimulationConfig(rounds=10))
+    imported = replace(trained, info={})
+    assert continuation_config(trained).kernel == "compiled"
+    assert continuation_config(imported).kernel == "stacked"
+    assert kernel_of(retrain(imported, DATA)) == "stacked"
 
 
 @chooses_compiled

@@ -32,9 +32,9 @@ def products(monkeypatch):
     """Collect the number of weights in each sparse product."""
     counts, product = [], gossip_averaging.compiled_product
 
-    def counting(weights, params, out):
-        counts.append(len(weights.values()))
-        return product(weights, params, out)
+    def counting(layout, params, out):
+        counts.append(len(layout.weights.values()))
+        return product(layout, params, out)
 
     monkeypatch.setattr(gossip_averaging, "compiled_product", counting)
     return counts
