@@ -52,20 +52,31 @@ def noise_multiplier_for(
     if rate == 0:
         return 0.0
 
-    def enough(orders: tuple[float, ...], noise: float) -> bool:
+    def enough(orders: list[float], noise: float) -> bool:
+        """Return whether an order suffices; if so, drop those that do not.
+
+        A search goes on below a sufficient noise, where they would fail again.
+        """
         values = steps * rdp_sampled_gaussian(orders, rate, noise)
-        return rdp_to_epsilon(orders, values, delta).epsilon <= epsilon
+        if rdp_to_epsilon(orders, values, delta).epsilon > epsilon:
+            return False
+        orders[:] = [
+            order
+            for order, value in zip(orders, values, strict=True)
+            if rdp_to_epsilon([order], [value], delta).epsilon <= epsilon
+        ]
+        return True
 
     # Integer orders are cheap and give an upper bound; fractional ones are tried only
     # around the current best order. Fewer orders never give less noise.
-    noise = _bisect_noise(partial(enough, _WHOLE), start=1.0)
+    noise = _bisect_noise(partial(enough, list(_WHOLE)), start=1.0)
     for _ in range(10):
         best = _sampled_gaussian_curve(rate, noise, steps).to_epsilon(delta).order
         at = DEFAULT_ORDERS.index(best)
         near = DEFAULT_ORDERS[max(0, at - _NEAR) : at + _NEAR + 1]
-        if not enough(near, noise * (1 - 1e-9)):
+        if not enough(list(near), noise * (1 - 1e-9)):
             break
-        noise = _bisect_noise(partial(enough, near), start=noise)
+        noise = _bisect_noise(partial(enough, list(near)), start=noise)
     while (
         _sampled_gaussian_curve(rate, noise, steps).to_epsilon(delta).epsilon > epsilon
     ):
