@@ -131,7 +131,7 @@ class LocalDerivative:
         active &= self._replay.works(t)
         closed_form, together = self._loss.perceptron, CHUNK_PEERS
         if closed_form is not None:
-            together = min(together, max(1, _IN_CACHE // local.shape[1]))
+            together = max(1, _IN_CACHE // local.shape[1])
         for steps in self._replay.local_steps(t, active, together):
             if closed_form is None:
                 self._step_by_autograd_(steps, before, local, velocity.get("momentum"))

@@ -43,6 +43,8 @@ from dfl_unlearn.tracing.influence_trace import (
 
 CHUNK_PEERS = 16  # as in local training
 
+_Chunk = tuple[NDArray[np.int64], list[Batch]]  # peers, and the batch of each step
+
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LocalStep:
@@ -69,6 +71,34 @@ def next_recorded_round(run: TrainedRun, first: int) -> int:
         return run.config.rounds
     later = (t for t in run.record.checkpoints if t >= first)
     return min(later, default=run.record.rounds)
+
+
+def _merge_chunks(chunks: Iterable[_Chunk], most: int) -> Iterator[_Chunk]:
+    """Merge chunks whose batches have the same sizes, up to ``most`` peers.
+
+    Further padding would change the rounding, on which stored corrections depend.
+    """
+    waiting: dict[tuple[int, ...], list[_Chunk]] = {}
+    for peers, batches in chunks:
+        if len(batches[-1].index) < len(peers):  # some peers take fewer steps
+            yield peers, batches
+            continue
+        alike = waiting.setdefault(tuple(b.index.shape[1] for b in batches), [])
+        if len(peers) + sum(len(earlier) for earlier, _ in alike) > most:
+            yield _concatenate_chunks(alike)
+            alike.clear()
+        alike.append((peers, batches))
+    yield from map(_concatenate_chunks, waiting.values())
+
+
+def _concatenate_chunks(chunks: list[_Chunk]) -> _Chunk:
+    if len(chunks) == 1:
+        return chunks[0]
+    peers, batches = zip(*chunks, strict=True)
+    return np.concatenate(peers), [
+        Batch(np.vstack([b.index for b in step]), np.vstack([b.weights for b in step]))
+        for step in zip(*batches, strict=True)
+    ]
 
 
 class Replay:
@@ -220,8 +250,19 @@ class Replay:
     ) -> Iterator[list[LocalStep]]:
         """Yield the local steps of the ``active`` peers in round t, one list per chunk.
 
-        Steps are in order, and each step's peers are a prefix of the first step's.
+        Steps are in order, and each step's peers are a prefix of the first step's. A
+        chunk has at most ``together`` peers.
         """
+        chunks = self._chunk_batches(t, active, min(together, CHUNK_PEERS))
+        if together > CHUNK_PEERS and not self.config.local.augmented:
+            chunks = _merge_chunks(chunks, together)
+        for peers, batches in chunks:
+            yield [self._step(t, peers[: len(b.index)], b) for b in batches]
+
+    def _chunk_batches(
+        self, t: int, active: NDArray[np.bool_], together: int
+    ) -> Iterator[_Chunk]:
+        """Yield the active peers of each block in chunks, with their batches."""
         width = self.config.block_peers
         for begin in range(0, len(self.steps), width):
             peers = np.flatnonzero(active[begin : begin + width]) + begin
@@ -231,8 +272,7 @@ class Replay:
             for first in range(0, len(peers), together):
                 chunk = peers[first : first + together]
                 steps = self.steps[chunk]
-                batches = self._plan.iter_step_batches(chunk, t * steps, steps)
-                yield [self._step(t, chunk[: len(b.index)], b) for b in batches]
+                yield chunk, list(self._plan.iter_step_batches(chunk, t * steps, steps))
 
     def _step(self, t: int, peers: NDArray[np.int64], batch: Batch) -> LocalStep:
         scale = self.scale[peers]

@@ -18,6 +18,7 @@ from dfl_unlearn import (
     SimulationConfig,
     simulate,
 )
+from dfl_unlearn.tracing import state_reconstruction
 from dfl_unlearn.tracing.batch_derivatives import BatchLoss
 from dfl_unlearn.tracing.exact_influence import track_influence, who_influenced
 
@@ -97,3 +98,23 @@ def test_influence_with_a_server_is_that_of_the_complete_graph():
         for name in ("server", "complete")
     )
     np.testing.assert_allclose(server, complete, rtol=1e-12)
+
+
+@pytest.mark.parametrize("partition", ["iid", "dirichlet"])
+def test_merged_chunks_give_the_bits_of_single_ones(partition, monkeypatch):
+    data = PeerData.load("digits", peers=53, partition=partition)
+    local = LocalSteps(steps=2, batch_size=20, momentum=0.5)
+    run = simulate("star", data, "logistic", SimulationConfig(rounds=5, local=local))
+    sizes, merge = [], state_reconstruction._merge_chunks
+
+    def recording(chunks, _):
+        merged = list(merge(chunks, 40))
+        sizes.extend(len(peers) for peers, _ in merged)
+        return merged
+
+    monkeypatch.setattr(state_reconstruction, "_merge_chunks", recording)
+    wide = track_influence(run, 3, vectors=True)
+    assert 16 < max(sizes) <= 40
+    monkeypatch.setattr(state_reconstruction, "_merge_chunks", lambda each, _: each)
+    narrow = track_influence(run, 3, vectors=True)
+    np.testing.assert_array_equal(wide.vectors, narrow.vectors)
