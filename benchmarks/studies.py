@@ -62,7 +62,10 @@ def ring() -> None:
 
 def mnist() -> None:
     """An MLP on 6,000 images, with nine peers in two topologies."""
-    data = dfl.PeerData.load("mnist", peers=9, limit=6000)
+    whole = dfl.PeerData.load("mnist", peers=1)
+    train, test = whole.store, whole.test
+    peers = [(train.inputs[i:6000:9], train.labels[i:6000:9]) for i in range(9)]
+    data = dfl.PeerData.from_tensors(peers, (test.inputs[:2000], test.labels[:2000]))
     unlearning_study(TOPOLOGIES[:2], data, "mlp", PROTOCOLS)
 
 
@@ -91,8 +94,12 @@ def private() -> None:
 
 
 def networks() -> None:
-    """A printed comparison for 300 small MLPs."""
-    run = dfl.simulate("ring", dfl.PeerData.load("digits", peers=300), "mlp", rounds=30)
+    """Five rounds of 200 small CNNs, and the printed comparison of two protocols."""
+    data, config = (
+        dfl.PeerData.load("digits", peers=200),
+        dfl.SimulationConfig(rounds=5),
+    )
+    run = dfl.simulate("ring", data, "small-cnn", config)
     print(dfl.compare(run, dfl.ForgetRequest.whole_peer(3), ["fine-tune", "retrain"]))
 
 

@@ -245,7 +245,9 @@ def program_for_inference(
     program = trace_training_step(model, shape)
     if isinstance(program, str) or dtype != config.torch_dtype:
         return None
-    large = program.products >= _PRODUCTS_TO_PREDICT
+    # A run's digest covers every bit of a regression's scores, so its limit stays.
+    classifies = program.loss == "cross-entropy"
+    large = program.products >= _PRODUCTS_TO_PREDICT / (2 if classifies else 1)
     fast = large and _fills_simd_vectors(program, config, 0)
     return program if fast and _has_avx_c_library(config) else None
 
