@@ -5,7 +5,7 @@ difference in rounding, so their attempts are repeated within ``earlier_arithmet
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cached_property, reduce
 
@@ -102,17 +102,21 @@ class BatchGradients:
         self.compiled = self.uses_kernels and computes_in_c(run)
         self._stack = run.model.perceptron if self.device == _CPU else None
 
-    @contextmanager
-    def augmented(self, rows: Rows, rng: RngTree | None, step: int) -> Iterator[Rows]:
-        """Yield the indices under which these samples have the run's crops and flips.
+    def augmented(
+        self, rows: Rows, rng: RngTree | None, step: int
+    ) -> AbstractContextManager[Rows]:
+        """Return a context with indices under which samples have crops and flips.
 
         A sample's draw depends on the step and its own index alone. Without ``rng``,
         the samples stay as they are.
         """
+        if rng is None or not self._run.config.local.augmented:
+            return nullcontext(rows)
+        return self._augmenting(rows, rng, step)
+
+    @contextmanager
+    def _augmenting(self, rows: Rows, rng: RngTree, step: int) -> Iterator[Rows]:
         local, store, on_read = self._run.config.local, self._store, self._on_read
-        if rng is None or not local.augmented:
-            yield rows
-            return
         on_read(rows)
         uniforms = rng.uniform_at(rows, "batch", who="augment", round=step)
         images = Augmentation(local, uniforms[None])(store.inputs[rows])
@@ -142,10 +146,7 @@ class BatchGradients:
             terms = (len(part) / len(rows) * self.mean(params, part) for part in parts)
             return reduce(Tensor.add_, terms)
         if self.compiled:  # a step from rest leaves the gradient in the velocity
-            theta = self._row.copy_(params.detach())[None]
-            velocity = torch.zeros_like(theta)
-            self._in_c.steps(theta, [_mean_of(rows)], _ONE, _ONE, velocity)
-            return velocity[0].to(params)
+            return self._in_c.step_from_rest(params.to(self.dtype), rows).to(params)
         if self.uses_kernels and self._stack is not None:
             if len(rows) > model.rows_at_a_time:
                 return self.means(params[None], [rows])[0]

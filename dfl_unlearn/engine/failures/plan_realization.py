@@ -104,6 +104,12 @@ class RoundFaults:
         return bool(self.draws.overtaken(self.round, *pair, copy)[0])
 
     @cached_property
+    def lost_arcs(self) -> Mask:
+        """Mask of the arcs whose message of the training round is lost, ``(E,)``."""
+        arcs = self.draws.arcs(self.round)
+        return self.draws.lost(self.round, arcs.source, arcs.target)
+
+    @cached_property
     def ages(self) -> Index:
         """Staleness of the model on each arc; see ``FaultRealization.ages``."""
         return self.draws.ages(self, self.draws.arcs(self.round))
@@ -165,21 +171,22 @@ class RoundFaults:
         pair = (arcs.source, arcs.target)
         sent = self.up[arcs.source] & self.up[arcs.target]
         whole = draws.whole(self.round, *pair)
-        lost = draws.lost(self.round, *pair)
+        lost = self.lost_arcs
         arrives = sent & whole & ~lost
         gone = sent & undelivered_arc_mask(arcs, self.ages, draws.plan.weight_policy)
-        found = {
-            "down": int((~self.up & ~self.left).sum()),
-            "left": int(self.left.sum()),
-            "crashed": int(self.crashed.sum()),
-            "idle": int((self.up & ~self.works & ~self.crashed).sum()),
-            "lost": int((sent & whole & lost).sum()),
-            "cut": int((sent & ~whole).sum()),
-            "late": int((arrives & (draws.delays(self.round, *pair) > 0)).sum()),
-            "dropped": int((gone & arrives).sum()),
-            "duplicates": int((arrives & draws.doubled(self.round, *pair)).sum()),
-            "reordered": int((arrives & draws.overtaken(self.round, *pair)).sum()),
+        masks = {
+            "down": ~self.up & ~self.left,
+            "left": self.left,
+            "crashed": self.crashed,
+            "idle": self.up & ~self.works & ~self.crashed,
+            "lost": sent & whole & lost,
+            "cut": sent & ~whole,
+            "late": arrives & (draws.delays(self.round, *pair) > 0),
+            "dropped": gone & arrives,
+            "duplicates": arrives & draws.doubled(self.round, *pair),
+            "reordered": arrives & draws.overtaken(self.round, *pair),
         }
+        found = {name: int(np.count_nonzero(mask)) for name, mask in masks.items()}
         return {name: count for name, count in found.items() if count}
 
     def _checked_endpoints(self, source: int, target: int) -> tuple[Index, Index]:
@@ -495,7 +502,7 @@ class FaultRealization:
             came = (age < 0) & listens & (late <= a)
             came &= ups[a][arcs.source] & ups[a][arcs.target]
             came &= self.whole(r, arcs.source, arcs.target)
-            came &= ~self.lost(r, arcs.source, arcs.target)
+            came &= ~(self.lost(r, arcs.source, arcs.target) if a else now.lost_arcs)
             for d in range(a + 1):  # the target must be up on arrival
                 came &= (late != d) | ups[a - d][arcs.target]
             age[came] = a

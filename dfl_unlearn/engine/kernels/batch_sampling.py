@@ -257,7 +257,7 @@ class BatchPlan:
             yield Batch(found.samples[part], weights if ends_inside else weights.copy())
 
     def planned_steps(
-        self, peers: NDArray[np.int64], first: int, count: int
+        self, peers: slice | NDArray[np.int64], first: int, count: int
     ) -> StepBatches | None:
         """Return the round of ``count`` steps from ``first``, if it was drawn ahead.
 

@@ -7,6 +7,7 @@ product to its last. The last bits of results depend on the compiler and the pro
 import ctypes
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -146,6 +147,7 @@ class CompiledKernel(StoreKernel):
         self._masked = sum(op.size for op in self._dropouts)
         self._work = [_workspace(self._library, self._model) for _ in range(threads)]
         self._arguments: dict[tuple[int, ...], _RoundArguments] = {}  # by shape
+        self._single: _RoundArguments | None = None  # of ``step_from_rest``
 
     def use_store(self, inputs: Tensor, labels: Tensor) -> None:
         """Make later batches index these samples, of the first store's dtype."""
@@ -213,6 +215,34 @@ class CompiledKernel(StoreKernel):
             slot.at, slot.stride = rows.data_ptr(), stride
         self._train(self._rule, given.peers, given.batches)
         return given.figures[3].copy(), given.figures[4].copy()
+
+    def step_from_rest(self, params: Tensor, rows: NDArray[np.int64]) -> Tensor:
+        """Return the velocity after one model's first step on the mean of ``rows``.
+
+        With momentum and without decay, this is the gradient. ``params`` and the result
+        have shape ``(P,)``.
+        """
+        both = self._model_and_velocity
+        both[0], both[1] = params.numpy(force=True), 0.0
+        if self._masked:
+            batch = Batch(rows[None], np.full((1, len(rows)), 1 / len(rows)))
+            theta, velocity = torch.from_numpy(both[:, None])
+            self.steps(theta, [batch], np.ones(1), np.ones(1), velocity)
+            return velocity[0].clone()
+        given = self._single
+        if given is None or given.index.size < len(rows):
+            given = self._single = _RoundArguments(1, 1, len(rows))
+            given.figures[:2] = 1.0
+            for slot, row in zip(given.slots, both, strict=True):
+                slot.at = row.ctypes.data
+        count = given.batches[0].slots = len(rows)
+        given.index[0, 0, :count], given.weights[0, 0, :count] = rows, 1 / count
+        self._train(self._rule, given.peers, given.batches)
+        return torch.from_numpy(both[1].copy())
+
+    @cached_property
+    def _model_and_velocity(self) -> NDArray[np.floating]:
+        return torch.empty(2, self._program.size, dtype=self._dtype).numpy()
 
     def adam_steps(
         self,

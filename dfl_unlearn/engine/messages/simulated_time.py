@@ -115,10 +115,9 @@ class PeerClocks:
         ``seconds`` holds the compute times, ``(N,)``, and ``ways`` the transit times,
         ``(M,)``. With a server, ``links`` lists its M clients.
         """
-        before = self.now.copy()
+        leave = self.now.copy() if form == "cta" else self.now
         if form != "gradient_tracking":
             self.now += seconds
-        leave = before if form == "cta" else self.now
         if isinstance(links, CommunicationStep):
             self.send(links, ways, leave)
         else:  # every client waits for all uploads and the reply

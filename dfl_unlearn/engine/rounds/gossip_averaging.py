@@ -122,7 +122,7 @@ class EqualRows:
     of ``distinct``.
     """
 
-    distinct: Tensor
+    distinct: "SparseWeights"
     source: Tensor
 
     @classmethod
@@ -152,12 +152,13 @@ class EqualRows:
         matrix = sp.csr_array(
             (values.double().numpy(), columns, pointers), weights.shape
         )
-        return cls(as_csr(matrix[rows], weights.dtype), torch.from_numpy(source))
+        distinct = SparseWeights(as_csr(matrix[rows], weights.dtype))
+        return cls(distinct, torch.from_numpy(source))
 
     def into(self, out: Tensor, params: Tensor) -> Tensor:
         """Write the product with ``(N, P)`` rows to ``out``, shape ``(n, P)``."""
-        means = params.new_empty(len(self.distinct), params.shape[1])
-        mix(params, self.distinct, out=means)
+        means = params.new_empty(self.distinct.shape[0], params.shape[1])
+        self.distinct.into(means, params)
         return torch.index_select(means, 0, self.source, out=out)
 
 
@@ -167,6 +168,7 @@ class SparseWeights:
     def __init__(self, weights: Tensor) -> None:
         """Prepare the product."""
         self._weights, self._layout = weights, SparseLayout(weights)
+        self.shape = self._layout.shape
 
     def into(self, out: Tensor, params: Tensor) -> Tensor:
         """Write the product with ``(N, P)`` rows to ``out``, shape ``(n, P)``."""

@@ -1,6 +1,7 @@
 """The reference backend: one process with a single shard of all peers."""
 
 import time
+from contextlib import nullcontext
 
 import numpy as np
 
@@ -11,6 +12,7 @@ from dfl_unlearn.engine.failures.faults_per_shard import (
     TrainingFaults,
     mixing_sparsity_matrix,
 )
+from dfl_unlearn.engine.failures.plan_realization import FaultRealization
 from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.round_recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks, split_mixing_matrix
@@ -49,8 +51,9 @@ class Inline(InProcessBackend):
         """Run round t (from 0) at every peer."""
         began = time.perf_counter()
         faults = self._faults
-        with deterministic_device(self._device):
-            if self._kept and self._device.type == "cpu":  # a GPU's is already a copy
+        on_cpu = self._device.type == "cpu"
+        with nullcontext() if on_cpu else deterministic_device(self._device):
+            if self._kept and on_cpu:  # a GPU's is already a copy
                 self._shard.part()
             self._gathered, self._kept = None, False
             self._shard.switch_topology(self._links(t))
@@ -66,6 +69,11 @@ class Inline(InProcessBackend):
             seconds=time.perf_counter() - began,
             faults={} if faults is None else faults.counts(t),
         )
+
+    @property
+    def fault_realization(self) -> FaultRealization | None:
+        """The faults that the rounds draw, if there are any."""
+        return None if self._faults is None else self._faults.draws
 
     def gather(self) -> PeerState:
         """Return the state of all peers; further training does not modify it."""

@@ -21,7 +21,12 @@ from dfl_unlearn.engine.kernels.autograd import (
     ClippedGradient,
     ModuleGradient,
 )
-from dfl_unlearn.engine.kernels.batch_sampling import Batch, Batches, BatchPlan
+from dfl_unlearn.engine.kernels.batch_sampling import (
+    Batch,
+    Batches,
+    BatchPlan,
+    StepBatches,
+)
 from dfl_unlearn.engine.kernels.batched_linear_mlp import StackedKernel
 from dfl_unlearn.engine.kernels.batched_linear_mlp_gpu import GpuStackedKernel
 from dfl_unlearn.engine.kernels.compiled import AdamOptions, CompiledKernel
@@ -515,13 +520,13 @@ class LocalWork:
             return self._run_external_local_steps(t, peers, params, idle)
         scale = self._gradient_scale_factors(t, peers)
         rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
-        if idle is None and self._takes_planned_steps:
-            plan, count = cast(BatchPlan, self._plan), int(self.steps[0])
-            if planned := plan.planned_steps(peers, t * count, count):
-                run = cast(CompiledKernel, self._kernel).planned_steps
-                loss, norms = run(params, planned, rates, scale, velocity)
-                first = Batch(planned.samples[:, 0], planned.weights[:, 0])
-                return mark_empty_batches(loss, first), norms
+        if idle is None and (planned := self._planned_round(t, peers)):
+            kernel = cast(CompiledKernel, self._kernel)
+            loss, norms = kernel.planned_steps(params, planned, rates, scale, velocity)
+            if np.minimum.reduce(loss) > 0:  # none is NaN, and an empty batch gives 0
+                return loss, norms
+            first = Batch(planned.samples[:, 0], planned.weights[:, 0])
+            return mark_empty_batches(loss, first), norms
         batches = self._round_batches(t, peers, idle)
         first = next(batches)
         by_gradient = self._weighs_part_of_gradients
@@ -529,9 +534,17 @@ class LocalWork:
         loss, norms = steps(params, chain([first], batches), rates, scale, velocity)
         return mark_empty_batches(loss, first), norms
 
+    def _planned_round(self, t: int, peers: NDArray[np.int64]) -> StepBatches | None:
+        """Return a chunk's planned batches, if the kernel takes them in one array."""
+        if not self._takes_planned_steps:
+            return None
+        # Only peers with equal steps are planned, and their chunks are not reordered.
+        first, count = int(peers[0]), int(self.steps[0])
+        chunk = slice(first, first + len(peers))
+        return cast(BatchPlan, self._plan).planned_steps(chunk, t * count, count)
+
     @cached_property
     def _takes_planned_steps(self) -> bool:
-        """Whether the kernel can take a round's batches in one array."""
         return (
             isinstance(self._kernel, CompiledKernel)
             and isinstance(self._plan, BatchPlan)

@@ -73,7 +73,7 @@ class Recorder:
         returns a copy of the state, ``(N, P)``, and is called only for checkpoints.
         """
         bad = np.isinf(loss) | ~np.isfinite(norms)  # a NaN loss means an empty batch
-        if bad.any():
+        if np.count_nonzero(bad):
             peer = int(np.flatnonzero(bad)[0])
             raise NumericalError(
                 f"peer {peer} became non-finite in round {t + 1} (loss "

@@ -9,7 +9,7 @@ product.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import cast
 
@@ -312,19 +312,22 @@ class Shard:
             params, places = self._params_and_positions()
             params[places[lost]] = self._kept[OWN_CHECKPOINT][lost]
 
-    @contextmanager
     def _masking_idle_peers(
         self, rows: ChunkRows, work: ChunkExecutor
-    ) -> Iterator[ChunkExecutor]:
+    ) -> AbstractContextManager[ChunkExecutor]:
         """Yield a chunk's work for the round, discarding its effect at idle peers."""
         faults = self._faults
         if faults is None or faults.works[work.chunk].all():
-            yield work
-            return
+            return nullcontext(work)
         idle = np.flatnonzero(~faults.works[work.chunk])
         if getattr(self._trainer, "gossips_when_idle", False):
-            yield replace(work, idle=idle)
-            return
+            return nullcontext(replace(work, idle=idle))
+        return self._restoring_state(rows, work, idle)
+
+    @contextmanager
+    def _restoring_state(
+        self, rows: ChunkRows, work: ChunkExecutor, idle: Index
+    ) -> Iterator[ChunkExecutor]:
         with restoring_idle_rows(
             [rows[name] for name in ("params", *self._slots)], idle
         ):

@@ -46,8 +46,10 @@ class DivergenceMonitor:
 
     def update(self, done: int, loss: NDArray[np.float64]) -> None:
         """Check a round's losses, shape ``(N,)``; NaN for a peer without a batch."""
-        if self._limit is not None and loss.max() <= self._limit:  # the common case
-            self._above[:], self._usual = 0.0, loss.copy()
+        if self._limit is not None and np.fmax.reduce(loss) <= self._limit:
+            has_batch = loss <= self._limit  # the common case
+            self._above[has_batch] = 0.0
+            np.copyto(self._usual, loss, where=has_batch)
             return
         if self._said or np.isnan(loss).all():
             return

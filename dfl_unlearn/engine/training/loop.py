@@ -195,6 +195,9 @@ def train(
             backend.start(setup, first, recorder)
             if type(backend) is Inline:
                 hooks.append(IdleCoresHint(setup))
+                if (drawn := backend.fault_realization) and not drawn.since:
+                    # Each round's faults are then drawn once for both.
+                    clock = TrainingClock(replace(setup, draws=drawn))
 
             def measure(state: PeerState) -> tuple[NDArray[np.float64], float]:
                 with untimed():
@@ -224,14 +227,21 @@ def train(
                     seconds=time.perf_counter() - began,
                 )
 
+            needs_clock = not isinstance(backend, EventBackend | ClosedFormBackend)
+            # The clock is faster if it catches up on many rounds, but it would then
+            # draw their faults and topologies again.
+            times_every_round = bool(callbacks or config.faults) or (
+                config.schedule is not None
+            )
             with checkpointer.deferred_signals():
                 for t in range(first.round, config.rounds):
                     info = backend.advance(t)
-                    if not isinstance(backend, EventBackend | ClosedFormBackend):
+                    is_due = is_evaluation_due(t + 1, due)
+                    if needs_clock and (is_due or times_every_round):
                         info = replace(info, simulated_seconds=clock.after(t) + lag)
                     seen.add(info.round, info.faults)
                     watch.update(info.round, info.loss)
-                    if is_evaluation_due(t + 1, due):
+                    if is_due:
                         loss = _mean_impute_departed_peers(info.loss, topology.left)
                         scored = measure(peek_state(backend))
                         times = time.perf_counter() - began, info.simulated_seconds

@@ -98,6 +98,8 @@ class DistanceOverGradients:
         self._origin = self._origin.to(theta)
         distances, lengths = row_norms(theta - self._origin), row_norms(direction)
         rates = list(map(self._rate, range(len(lengths)), distances, lengths))
+        if direction.ndim == 1:
+            return direction * rates[0]
         return scale_rows_(direction.clone(), rates)
 
     def _rate(self, model: int, distance: float, length: float) -> float:
@@ -111,7 +113,7 @@ class DistanceOverGradients:
 def scale_rows_(vectors: Tensor, factors: list[float]) -> Tensor:
     """Multiply a vector ``(P,)``, or each row of ``(R, P)``, in place."""
     if vectors.ndim == 1:
-        return vectors.mul_(factors[0])
+        return vectors if factors[0] == 1 else vectors.mul_(factors[0])
     return vectors.mul_(torch.from_numpy(np.array(factors)[:, None]).to(vectors))
 
 

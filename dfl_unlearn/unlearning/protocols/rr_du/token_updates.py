@@ -376,7 +376,8 @@ class Token:
         factor = self._schedule.factor(hop / len(self.route.holders))
         if (model := self._run.model).statistics:
             direction[..., model.num_parameters :] = 0
-        step = self.rule.step(self.theta, direction).mul_(factor)
+        step = self.rule.step(self.theta, direction)
+        step = step if factor == 1 else step.mul_(factor)
         self.theta = torch.sub(self.theta, step, out=step)
 
     @cached_property
