@@ -19,7 +19,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
 from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn._core.files.array_file import read_arrays
-from dfl_unlearn._core.wording import first_few
+from dfl_unlearn._core.wording import counted, first_few
 from dfl_unlearn._moved import forward_moved_names
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
@@ -718,7 +718,7 @@ class TrainedRun:
         return int(self.info.get("requests", 0))
 
     def save(self, path: str | Path) -> "TrainedRun":
-        """Save the run to a run folder; see ``simulation.folder.run_io.save_run``."""
+        """Save the run in a new or empty folder, and return it bound to that folder."""
         from dfl_unlearn.simulation.folder.run_io import save_run
 
         return save_run(self, path)
@@ -909,7 +909,7 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         facts["joined"] = first_few(joins)
     if run.carried_out:
         requests = [
-            f"{sum(past.rows.values()):,} samples ({past.request_id})"
+            f"{counted(sum(past.rows.values()), 'sample')} ({past.request_id})"
             for past in run.carried_out
         ]
         facts["forgotten"] = first_few(requests)
