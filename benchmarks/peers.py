@@ -1,13 +1,13 @@
 """Speed comparison with gossipy, decentralizepy, Flower and a plain loop.
 
-    python benchmarks/peers.py --write           # the table of docs/benchmarks.md
+    python benchmarks/peers.py --write           # the table of measurements.md
     python benchmarks/peers.py softmax mlp --against gossipy,loop
 
 Every side trains on the same data from the same initial model, in a separate process
 pinned to the comparison's cores. The sides alternate, and the result is the median
 ratio over repetitions; it counts only if both learned the same model. This package uses
 its default settings and plans 200 rounds, of which the first few are timed. See
-docs/benchmarks.md for the rules.
+measurements.md for the rules.
 
 Programs that are not installed are skipped. decentralizepy's peers exchange pickles
 over ports of 127.0.0.1, so use a machine whose other users you trust.
@@ -34,7 +34,7 @@ from tables import with_lines, write_table
 from dfl_unlearn.engine.available_resources import cores
 from dfl_unlearn.engine.config import KernelName
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
+PAGE = Path(__file__).resolve().with_name("measurements.md")
 HEAD = (
     "| model | against | peers | cores | kernel | their ms per round "
     "| our ms per round | their accuracy | our accuracy | speed-up | lowest "
@@ -250,7 +250,7 @@ def arguments(given: list[str] | None) -> argparse.Namespace:
     add("--planned", type=int, default=200, help="rounds that this package plans")
     add("--kernel", default="auto", choices=get_args(KernelName))
     add("--port", type=int, default=21000, help="first of decentralizepy's 201 ports")
-    add("--write", action="store_true", help="update the table in docs/benchmarks.md")
+    add("--write", action="store_true", help="update the table in measurements.md")
     args = parser.parse_args(given)
     for what, names, known in (
         ("races", args.races, RACES),

@@ -1,6 +1,6 @@
 """Time from data in memory to the final table, against plain PyTorch and gossipy.
 
-    python benchmarks/whole_job.py --write     # the tables of docs/benchmarks.md
+    python benchmarks/whole_job.py --write     # the tables of measurements.md
     python benchmarks/whole_job.py --models mlp --against none    # only our phases
     python benchmarks/whole_job.py --measure evaluation
     python benchmarks/whole_job.py --measure inference
@@ -395,7 +395,7 @@ def arguments(given: list[str] | None) -> argparse.Namespace:
     add("--rows", type=int, help="training samples per peer (default: all)")
     add("--peers", type=int, help=f"default: by model for the job, else {ZOO_PEERS}")
     add("--reuse", action="store_true", help="use other programs' stored results")
-    add("--write", action="store_true", help="update docs/benchmarks.md")
+    add("--write", action="store_true", help="update measurements.md")
     args = parser.parse_args(given)
     args.models = args.models or usual[args.measure]
     for option, chosen, known in (

@@ -303,10 +303,11 @@ class SimulationConfig:
         common_init: Whether all peers start from the same parameters.
         dtype: Floating-point type of training.
         precision: ``bfloat16`` runs the matrix products and convolutions of local steps
-            in that type, which speeds up large neural networks on processors with
-            bfloat16 instructions. Parameters, updates, messages and evaluation stay in
-            float32. Exact influence and guarantees that analyse the training steps do
-            not cover such a run; see docs/kernels.md.
+            in that type, by PyTorch's autocast. Parameters, the loss, updates, messages
+            and evaluation stay in float32. Use it for networks that are too large for
+            the compiled kernel, on a processor with AVX-512 BF16 or AMX. Others emulate
+            it, which is slower than ``full`` and logs a warning; the run records which
+            it used, because their results differ. See the note below.
         device: Device of the peers' parameters: ``cpu``, ``cuda`` or ``cuda:<k>``. All
             use the same batches, and results agree up to floating-point precision,
             except that torch's dropout layers draw other masks on a GPU. On a GPU, TF32
@@ -325,13 +326,18 @@ class SimulationConfig:
             gains nothing on a small model. The number is part of the run's digest, and
             can change the kernel: ``auto`` needs a peer per thread for ``compiled``,
             and one thread for ``recurrent`` and ``attention``. See docs/running.md.
-        kernel: Implementation of the local steps. ``auto`` chooses by the model and the
-            size of a round, never by timing. ``compiled`` is the fastest for most MLPs
-            and CNNs, and needs a C compiler. For ``stacked``, ``convolutional``,
-            ``vmap``, ``recurrent``, ``attention``, ``channels-last``, ``ghost``,
-            ``subgraph`` and ``loop`` see docs/kernels.md. ``probe`` times all
-            applicable kernels before the first round and stores the name of the fastest
-            here, so two such runs may differ in the last bits.
+        kernel: Implementation of the local steps; all agree up to rounding. ``auto``
+            chooses by the model and the planned work, never by timing, and the run
+            keeps the choice in ``info["arithmetic"]``. ``compiled`` is the fastest for
+            most linear models, MLPs and CNNs, and needs a C compiler. ``auto`` takes it
+            for large rounds and for long runs: from 16,384 local steps over all peers
+            and rounds for linear models and MLPs with ReLU, and 2,000 for others.
+            ``loop`` calls the module in every step, so use it for one that reads
+            changing global variables. ``dfl_unlearn/engine/kernels/selection.py`` has
+            the full rules, and describes ``stacked``, ``convolutional``, ``vmap``,
+            ``recurrent``, ``attention``, ``channels-last``, ``ghost`` and ``subgraph``.
+            ``probe`` times all applicable kernels before the first round and stores the
+            name of the fastest here, so two such runs may differ in the last bits.
         evaluate_every: Rounds between evaluations; 0 evaluates only at the end.
         evaluate_rows: Maximum number (>= 1) of test samples in these evaluations,
             evenly spaced by label, or ``all``. With None, the last round uses all test
@@ -349,7 +355,8 @@ class SimulationConfig:
             parameters only with event-driven trainers, whose events it orders.
         patience: Early stopping: the number of evaluations without a better test score
             after which training stops. The run then ends at the best evaluation, as if
-            ``rounds`` had been that round. None trains for all rounds.
+            ``rounds`` had been that round, but with the kernel of the full length. None
+            trains for all rounds.
         local_layers: Names of layers or parameters, e.g. ``("head",)``, that stay at
             each peer and are never weighted or sent (personalization). Influence on
             them does not spread, and protocols that give all peers one model reject
@@ -357,6 +364,21 @@ class SimulationConfig:
         legacy_aggregation: Set in stored runs of version 0.3.0 and earlier, which
             scaled personal layers and running statistics, and did not normalize the
             weights of sampled clients; see docs/corrections.md.
+
+    Note:
+        In bfloat16, ``auto`` takes ``channels-last`` for CNNs on a CPU, and otherwise
+        ``loop``. Other kernels, float64, clipping, private training, external local
+        steps and convex models are rejected before training, as are modules that fail a
+        trial step under autocast or compute nothing in bfloat16. For a head, extract
+        its features in bfloat16 instead.
+
+        No analysis bounds the rounding error of these gradients. Resuming, ``retrain``,
+        ``fine-tune``, ``fed-eraser`` and ``fed-recovery`` work, and also train in
+        bfloat16. ``noisy-fine-tune`` and ``rr-du`` keep their guarantees, which do not
+        depend on the training. ``r2d`` is ``heuristic`` unless it retrains from the
+        start. The influence modes ``exact`` and ``norm_bound`` are rejected;
+        ``mixing_power`` works, and ``leave_out`` includes differences due to rounding.
+        Corrections, curvature and single-model methods never use bfloat16.
 
     Example:
         >>> from dfl_unlearn import PeerData, SimulationConfig, simulate

@@ -1,4 +1,4 @@
-"""Other accountants, where they are sound; docs/benchmarks.md has their faults.
+"""Other accountants, where they are sound; see benchmarks/measurements.md.
 
 Both are bounds of the same kind, so agreement in digits says that formulas and
 constants are the same ones. Neither is ever used for a certificate.

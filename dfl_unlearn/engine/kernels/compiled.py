@@ -2,6 +2,17 @@
 
 Samples are read in place, and a peer's step stays in cache from its first matrix
 product to its last. The last bits of results depend on the compiler and the processor.
+
+A program is traced from a module's ``forward``, and supports:
+
+* linear layers, ``Conv2d`` without groups or dilation, group and layer normalization;
+* common activations, unpadded pooling, residual connections and dropout;
+* cross-entropy, also as ``LogSoftmax`` with ``NLLLoss``, and the binary logistic and
+  squared losses;
+* SGD, momentum, Adam, AdamW and per-sample clipping.
+
+For anything else, such as hooks, frozen layers or tied weights, ``auto`` takes another
+kernel, and requesting ``compiled`` gives the reason.
 """
 
 import ctypes

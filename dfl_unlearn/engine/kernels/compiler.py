@@ -1,4 +1,12 @@
-"""Compilation of the sources in ``c/`` for this processor, cached per user."""
+"""Compilation of the sources in ``c/`` for this processor, cached per user.
+
+The first use runs ``cc``, or the command in ``CC``, for a few seconds, and caches the
+library in ``~/.cache/dfl_unlearn/kernels``. ``CC=false`` disables it. If ``auto`` falls
+back for lack of a compiler, it logs one warning, except in the workers of a sweep on
+Ray. A stored run can be opened, resumed and unlearned without the compiler, but exact
+influence needs the compiler that trained it. The Ray workers of a simulation receive
+the compiled library; the nodes of a sweep need the driver's compiler.
+"""
 
 import ctypes
 import errno

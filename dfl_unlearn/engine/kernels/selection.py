@@ -1,8 +1,46 @@
-"""Kernel selection, based on the model and the size of a round.
+"""Kernel selection, based on the model and the planned work.
+
+On a CPU, ``auto`` takes the first kernel that applies:
+
+``subgraph``
+    Autograd on each peer's part of a graph, for built-in GNNs with several peers.
+``compiled``
+    Whole steps in C, for large rounds or long runs of the models of ``compiled.py``.
+``ghost``
+    Ghost clipping, for clipped CNNs with at least 32,768 parameters.
+``stacked``
+    NumPy products over 16 peers, for linear models and MLPs with ReLU; in large rounds
+    also with tanh or sigmoid.
+``convolutional``
+    Explicit backpropagation, for CNNs with ReLU and 2 x 2 max-pooling.
+``recurrent``, ``attention``
+    Autograd with those layers in C, for large rounds of LSTMs and transformers.
+``channels-last``
+    Autograd in that layout, for large rounds of other CNNs. ``view`` on an image then
+    returns a copy.
+``vmap``
+    Autograd over 16 peers at once, for large rounds of other batchable models.
+``loop``
+    Autograd, one peer at a time, for everything else, including batch normalization and
+    losses with their own reduction.
+
+A round is *large* if its forward passes total 3 million multiplications, or if its
+peers take 64 steps in all. A run is *long* if its peers take 2,000 steps in all rounds.
+Where ``stacked`` is the default, these limits are 256 and 16,384 steps. Models above
+524,288 parameters count as neither, because BLAS is faster for them.
+
+``compiled`` is chosen only with AVX2; on arm64 it can be requested, but its speed there
+has not been measured. It is skipped for models dominated by very narrow layers,
+softplus, or smooth activations in float64. ``recurrent``, ``attention`` and
+``channels-last`` need float32 without clipping, and the first two a C compiler and one
+thread. They are used only if a trial step matches the gradient of ``loop``, and leave
+unsupported cases to PyTorch, such as LSTM projections, packed sequences, learned
+attention masks and keys shared between heads.
 
 The choice depends neither on timings, nor on whether the C library is cached, nor on
 forgotten samples. A run records its kernel, and keeps it when it is resumed, extended,
-replayed or retrained.
+replayed or retrained. Evaluation makes its own choice, so its logits can differ from
+training's in their last bits.
 """
 
 import logging
@@ -47,7 +85,7 @@ _log = logging.getLogger(__name__)
 _PRODUCTS = 3_000_000  # forward multiplications, over all peers
 _STEPS = 64  # over all peers, if each is a torch call; four times as many in NumPy
 _STEPS_OF_A_RUN = 2000  # as torch calls, they take about a second
-_STACKED_STEPS_OF_A_RUN = 2**14  # the same in NumPy, with one retraining
+_STACKED_STEPS_OF_A_RUN = 2**14  # in NumPy, they take about a second
 _LARGEST = 2**19  # parameters; BLAS is faster once they exceed the cache
 _VECTOR = 8  # SIMD width; each leftover element takes 16 times as long
 _OF_A_CALL = 150_000  # scalar products that cost as much as a small torch step
