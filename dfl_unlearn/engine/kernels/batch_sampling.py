@@ -171,7 +171,7 @@ class BatchPlan:
             return 0
         if not self._sizes.all() or (steps != steps[0]).any():
             return 0
-        if 2 * self._offsets[-1] > _PLANNED:  # every plan sorts all samples again
+        if 4 * self._offsets[-1] > _PLANNED:  # every plan sorts all samples again
             return 0
         rounds = _PLANNED // int(steps.sum() * self._slots)
         return rounds if rounds >= _LEAST_PLANNED else 0
