@@ -48,6 +48,11 @@ def _restoring_rows(arrays: Iterable[Tensor], idle: Index) -> Iterator[None]:
         rows[which] = values
 
 
+def row_range(rows: Tensor, part: slice) -> Tensor:
+    """Return ``rows[part]``; a view of all rows would slow a small round down."""
+    return rows if part.stop - part.start == rows.shape[0] else rows[part]
+
+
 class ChunkPlaces(NamedTuple):
     """A chunk's positions among a shard's held rows and among its own.
 
@@ -78,7 +83,7 @@ class ChunkRows:
         if name not in self._taken:
             whole, index = self._locate(name)
             if isinstance(index, slice):
-                self._taken[name] = whole[index]
+                self._taken[name] = row_range(whole, index)
             elif whole.device.type == "cpu":
                 self._taken[name] = take_rows(whole, index)
             else:

@@ -48,6 +48,7 @@ from dfl_unlearn.engine.rounds.peer_chunk_executor import (
     ChunkRows,
     local_step_state_names,
     restoring_idle_rows,
+    row_range,
     torch_optimizer_state_names,
 )
 from dfl_unlearn.engine.trainers.interface import Report, optional_method, scalar_slots
@@ -341,7 +342,7 @@ class Shard:
 
     def _mix(self, name: str, place: slice, weights: Weights) -> None:
         """Mix the rows of a block, including stale ones if messages are delayed."""
-        out = self._next[name][place]
+        out = row_range(self._next[name], place)
         late: list[tuple[int, Tensor]] = []
         if self._faults is not None:
             assert isinstance(weights, Tensor)  # faults are rejected on a GPU
