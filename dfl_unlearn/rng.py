@@ -145,7 +145,8 @@ class RngTree:
         """
         generator = self.numpy(purpose, who=who)
         state = generator.bit_generator.state
-        words = {"counter": (skip // 4, 0, 0, 0)}  # a step gives four 64-bit words
+        # One step of the counter gives four 64-bit words.
+        words: dict[str, tuple[int, ...]] = {"counter": (skip // 4, 0, 0, 0)}
         state = {**state, "state": words, "buffer": (0, 0, 0, 0)}
         found = np.empty((len(rounds), skip % 4 + count))
         for t, row in zip(rounds, found, strict=True):

@@ -311,7 +311,8 @@ class BatchPlan:
         inside = _argsort_uniforms(keys.reshape(-1, len(places)))
         padded = np.minimum(np.arange(width), sizes - 1)
         padded += np.arange(len(peers))[:, None] * len(places)
-        orders = starts + inside.reshape(len(epochs), -1).take(padded, axis=1)
+        orders: NDArray[np.int64] = inside.reshape(len(epochs), -1).take(padded, axis=1)
+        orders += starts
         return orders.swapaxes(0, 1).reshape(len(peers), -1)
 
     def _lockstep_batches(

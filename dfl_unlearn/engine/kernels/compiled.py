@@ -237,7 +237,7 @@ class CompiledKernel(StoreKernel):
         both[0], both[1] = params.numpy(force=True), 0.0
         if self._masked:
             batch = Batch(rows[None], np.full((1, len(rows)), 1 / len(rows)))
-            theta, velocity = torch.from_numpy(both[:, None])
+            theta, velocity = (torch.from_numpy(row[None]) for row in both)
             self.steps(theta, [batch], np.ones(1), np.ones(1), velocity)
             return velocity[0].clone()
         given = self._single
