@@ -21,7 +21,12 @@ from dfl_unlearn.engine.kernels.autograd import (
     ClippedGradient,
     ModuleGradient,
 )
-from dfl_unlearn.engine.kernels.batch_sampling import Batch, Batches, BatchPlan
+from dfl_unlearn.engine.kernels.batch_sampling import (
+    Batch,
+    Batches,
+    BatchPlan,
+    StepBatches,
+)
 from dfl_unlearn.engine.kernels.batched_linear_mlp import StackedKernel
 from dfl_unlearn.engine.kernels.batched_linear_mlp_gpu import GpuStackedKernel
 from dfl_unlearn.engine.kernels.compiled import AdamOptions, CompiledKernel
@@ -515,12 +520,36 @@ class LocalWork:
             return self._run_external_local_steps(t, peers, params, idle)
         scale = self._gradient_scale_factors(t, peers)
         rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
+        if idle is None and (planned := self._planned_round(t, peers)):
+            kernel = cast(CompiledKernel, self._kernel)
+            loss, norms = kernel.planned_steps(params, planned, rates, scale, velocity)
+            if np.minimum.reduce(loss) > 0:  # none is NaN, and an empty batch gives 0
+                return loss, norms
+            first = Batch(planned.samples[:, 0], planned.weights[:, 0])
+            return mark_empty_batches(loss, first), norms
         batches = self._round_batches(t, peers, idle)
         first = next(batches)
         by_gradient = self._weighs_part_of_gradients
         steps = self._sgd_steps_by_gradient if by_gradient else self._kernel.steps
         loss, norms = steps(params, chain([first], batches), rates, scale, velocity)
         return mark_empty_batches(loss, first), norms
+
+    def _planned_round(self, t: int, peers: NDArray[np.int64]) -> StepBatches | None:
+        """Return a chunk's planned batches, if the kernel takes them in one array."""
+        if not self._takes_planned_steps:
+            return None
+        # Only peers with equal steps are planned, and their chunks are not reordered.
+        first, count = int(peers[0]), int(self.steps[0])
+        chunk = slice(first, first + len(peers))
+        return cast(BatchPlan, self._plan).planned_steps(chunk, t * count, count)
+
+    @cached_property
+    def _takes_planned_steps(self) -> bool:
+        return (
+            isinstance(self._kernel, CompiledKernel)
+            and isinstance(self._plan, BatchPlan)
+            and not (self.model.random or self._weighs_part_of_gradients)
+        )
 
     def _round_batches(
         self, t: int, peers: NDArray[np.int64], idle: NDArray[np.bool_] | None

@@ -9,7 +9,7 @@ product.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import cast
 
@@ -21,7 +21,7 @@ from torch import Tensor
 
 from dfl_unlearn._core.array_types import Index
 from dfl_unlearn._core.arrays import allocate_uninitialized, index_to_slice, take_rows
-from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.device import device_of, to_device, to_numpy
 from dfl_unlearn.engine.failures.faults_per_shard import (
     OWN_CHECKPOINT,
@@ -33,6 +33,7 @@ from dfl_unlearn.engine.personal_layers import unaveraged_layer_slices
 from dfl_unlearn.engine.rounds.gossip_averaging import (
     DeviceWeights,
     EqualRows,
+    SparseWeights,
     Weights,
     as_csr,
     average,
@@ -43,9 +44,11 @@ from dfl_unlearn.engine.rounds.gossip_averaging import (
 from dfl_unlearn.engine.rounds.local_training import LocalWork
 from dfl_unlearn.engine.rounds.peer_chunk_executor import (
     ChunkExecutor,
+    ChunkPlaces,
     ChunkRows,
     local_step_state_names,
     restoring_idle_rows,
+    row_range,
     torch_optimizer_state_names,
 )
 from dfl_unlearn.engine.trainers.interface import Report, optional_method, scalar_slots
@@ -143,6 +146,8 @@ class Shard:
         self._combine = optional_method(config.trainer, "combine")
         self._oldest = config.faults.oldest
         self._faults: ShardFaults | None = None
+        built_in = trainers.find(config.trainer) in ("d-sgd", "dp-gossip")
+        self._ends_with_mixing = built_in and config.trainer.form == "atc"
 
     def load(
         self, links: ShardLinks, params: Tensor, slots: Mapping[str, Tensor], t: int
@@ -225,8 +230,8 @@ class Shard:
         inbox = self._inbox_if_needed()
         with np.errstate(over="ignore", invalid="ignore"):
             whole = self._all_at_once if inbox is None else None
-            if self._equal_rows and inbox is None and self._faults is None:
-                whole = self._equal_rows
+            if self._without_faults and inbox is None and self._faults is None:
+                whole = self._without_faults
             if whole is not None:
                 for name in self._trainer.mixed:
                     self._mix(name, *whole)
@@ -235,7 +240,7 @@ class Shard:
                     self._mix(name, place, weights)
                     if inbox is not None and name not in self._numbers:
                         self._aggregate_messages(name, inbox, _block_peers(block), t)
-                for chunk, work in block:
+                for chunk, work in () if self._ends_with_mixing else block:
                     old = self._rows(self._state, chunk)
                     new = self._rows(self._next, chunk)
                     with self._masking_idle_peers(new, work) as now:
@@ -308,19 +313,22 @@ class Shard:
             params, places = self._params_and_positions()
             params[places[lost]] = self._kept[OWN_CHECKPOINT][lost]
 
-    @contextmanager
     def _masking_idle_peers(
         self, rows: ChunkRows, work: ChunkExecutor
-    ) -> Iterator[ChunkExecutor]:
+    ) -> AbstractContextManager[ChunkExecutor]:
         """Yield a chunk's work for the round, discarding its effect at idle peers."""
         faults = self._faults
         if faults is None or faults.works[work.chunk].all():
-            yield work
-            return
+            return nullcontext(work)
         idle = np.flatnonzero(~faults.works[work.chunk])
         if getattr(self._trainer, "gossips_when_idle", False):
-            yield replace(work, idle=idle)
-            return
+            return nullcontext(replace(work, idle=idle))
+        return self._restoring_state(rows, work, idle)
+
+    @contextmanager
+    def _restoring_state(
+        self, rows: ChunkRows, work: ChunkExecutor, idle: Index
+    ) -> Iterator[ChunkExecutor]:
         with restoring_idle_rows(
             [rows[name] for name in ("params", *self._slots)], idle
         ):
@@ -334,7 +342,7 @@ class Shard:
 
     def _mix(self, name: str, place: slice, weights: Weights) -> None:
         """Mix the rows of a block, including stale ones if messages are delayed."""
-        out = self._next[name][place]
+        out = row_range(self._next[name], place)
         late: list[tuple[int, Tensor]] = []
         if self._faults is not None:
             assert isinstance(weights, Tensor)  # faults are rejected on a GPU
@@ -432,12 +440,13 @@ class Shard:
 
     def _set_links(self, links: ShardLinks) -> None:
         places = np.searchsorted(links.held, links.own)
+        self._chunk_places: dict[int, ChunkPlaces] = {}  # by the id of a chunk
         self._links, self._places = links, places
         dtype, rows = self._config.torch_dtype, links.weights
         blocks: Sequence[Tensor | DeviceWeights]
         # One product reads each row once, not once per block with a neighbour of it.
         self._all_at_once: tuple[slice, Weights] | None = None
-        self._equal_rows: tuple[slice, Weights] | None = None
+        self._without_faults: tuple[slice, Weights] | None = None
         if self._config.device == "cpu":
             whole = as_csr(rows.copy(), dtype)  # a worker's links are read-only
             blocks = row_blocks(whole, self._peers)
@@ -446,7 +455,9 @@ class Shard:
                 self._all_at_once = slice(0, len(places)), whole
             together = index_to_slice(places)
             if plain and together and (equal := EqualRows.of(whole)):
-                self._equal_rows = together, equal
+                self._without_faults = together, equal
+            elif self._all_at_once:
+                self._without_faults = self._all_at_once[0], SparseWeights(whole)
         else:
             blocks = [DeviceWeights(rows[p], dtype, self._device) for p in self._peers]
         self._mixing = [
@@ -458,7 +469,9 @@ class Shard:
         return allocate_uninitialized(shape, dtype, self._device).zero_()
 
     def _rows(self, state: dict[str, Tensor], chunk: Index) -> ChunkRows:
-        return ChunkRows(state, self._kept, self._places, chunk)
+        if id(chunk) not in self._chunk_places:
+            self._chunk_places[id(chunk)] = ChunkPlaces.of(chunk, self._places)
+        return ChunkRows(state, self._kept, self._chunk_places[id(chunk)])
 
     def _collect_report(self, chunk: Index, report: Report | None) -> None:
         if report is not None:

@@ -91,7 +91,8 @@ class TrainingPlan:
     ``config`` loses the record parts that private training must not store.
     ``arithmetic`` fixes the kernel, chunks and scoring, as an earlier part of the run
     used them; missing keys are chosen, and keys set to None are not used. ``topology``
-    and ``data`` include the peers of ``joins``.
+    and ``data`` include the peers of ``joins``. ``imported`` is that of a run which the
+    plan continues or repeats.
     """
 
     topology: Topology
@@ -101,6 +102,7 @@ class TrainingPlan:
     execution: ExecutionConfig = field(default_factory=ExecutionConfig)
     arithmetic: Mapping[str, Any] = field(default_factory=dict)
     joins: tuple[Join, ...] = ()
+    imported: bool = False
 
     def __post_init__(self) -> None:
         """Fix the noise for the planned rounds, and restrict the record."""
@@ -111,7 +113,14 @@ class TrainingPlan:
     def kernel_config(self) -> SimulationConfig:
         """``config`` with the kernel resolved; lazy, since that may compile C code."""
         recorded = self.arithmetic.get("kernel")
-        return with_auto_kernel_resolved(self.data, self.model, self.config, recorded)
+        return with_auto_kernel_resolved(
+            self.data, self.model, self.config, recorded, imported=self.imported
+        )
+
+    def with_kernel_fixed(self) -> "TrainingPlan":
+        """Return the plan with a kernel that stays if its rounds are changed."""
+        kernel = {"kernel": self.kernel_config.kernel}
+        return replace(self, arithmetic={**self.arithmetic, **kernel})
 
     def check_memory(self, *, stored: bool) -> None:
         """Raise if training, with a run folder if ``stored``, would not fit."""
@@ -186,6 +195,9 @@ def train(
             backend.start(setup, first, recorder)
             if type(backend) is Inline:
                 hooks.append(IdleCoresHint(setup))
+                if (drawn := backend.fault_realization) and not drawn.since:
+                    # Each round's faults are then drawn once for both.
+                    clock = TrainingClock(replace(setup, draws=drawn))
 
             def measure(state: PeerState) -> tuple[NDArray[np.float64], float]:
                 with untimed():
@@ -215,14 +227,21 @@ def train(
                     seconds=time.perf_counter() - began,
                 )
 
+            needs_clock = not isinstance(backend, EventBackend | ClosedFormBackend)
+            # The clock is faster if it catches up on many rounds, but it would then
+            # draw their faults and topologies again.
+            times_every_round = bool(callbacks or config.faults) or (
+                config.schedule is not None
+            )
             with checkpointer.deferred_signals():
                 for t in range(first.round, config.rounds):
                     info = backend.advance(t)
-                    if not isinstance(backend, EventBackend | ClosedFormBackend):
+                    is_due = is_evaluation_due(t + 1, due)
+                    if needs_clock and (is_due or times_every_round):
                         info = replace(info, simulated_seconds=clock.after(t) + lag)
                     seen.add(info.round, info.faults)
                     watch.update(info.round, info.loss)
-                    if is_evaluation_due(t + 1, due):
+                    if is_due:
                         loss = _mean_impute_departed_peers(info.loss, topology.left)
                         scored = measure(peek_state(backend))
                         times = time.perf_counter() - began, info.simulated_seconds
