@@ -5,7 +5,7 @@ halved while that improves ``retrain`` on a seed of its own. Figures are medians
 three other seeds, and costs in percent of ``retrain``'s. Needs ``DFL_UNLEARN_DATA``.
 It prints the rows of the table in ``results.md``.
 
-    python benchmarks/exact_networks.py                # all tasks, 40 minutes
+    python benchmarks/exact_networks.py                # all tasks, 45 minutes
     python benchmarks/exact_networks.py LSTM table
     python benchmarks/exact_networks.py --cache runs/retrained   # retrain only once
 """
