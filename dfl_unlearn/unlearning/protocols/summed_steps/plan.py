@@ -151,7 +151,7 @@ def _training_costs(run: TrainedRun) -> dict[str, float]:
 
 
 def _passes_grow(run: TrainedRun, earlier: Sequence[str]) -> bool:
-    return run.config.local.augmented or "growing_passes" in earlier
+    return bool(run.config.local.augmented) or "growing_passes" in earlier
 
 
 def _most_passes(run: TrainedRun, earlier: Sequence[str]) -> float:
