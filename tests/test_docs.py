@@ -55,6 +55,13 @@ def test_the_examples_of_a_page_run_and_print_what_it_shows(path, tmp_path):
         assert is_real_output(shown.text, printed), f"line {line} prints:\n{printed}"
 
 
+def test_every_guide_shows_an_example_with_its_output():
+    index = (ROOT / "docs" / "README.md").read_text().partition("## Reference")[0]
+    guides = re.findall(r"^\d+\. \[.*?\]\((.+?\.md)\)", index, re.MULTILINE)
+    assert len(guides) > 20
+    assert [name for name in guides if not shown_outputs(ROOT / "docs" / name)] == []
+
+
 @pytest.mark.parametrize(
     ("shown", "is_real"),
     [
