@@ -388,6 +388,19 @@ class ForgetRequest:
     ) -> "ForgetRequest":
         """Create a request to forget all samples of one peer.
 
+        If the graph would fall apart without a peer that leaves,
+        ``DisconnectedGraphError`` is raised before any work is done. With ``retrain``,
+        ``short-retrain``, ``fed-eraser`` and ``fine-tune``, the peer leaves first. With
+        other protocols it takes part and then leaves, which does not change the
+        guarantee. Retraining, including that of a reference, uses the smaller topology.
+
+        The departed peer's row of ``state.params`` holds the average of the others.
+        Metropolis-Hastings mixing weights are recomputed; with other weights, each
+        neighbour adds the departed peer's weight to its own.
+
+        A peer cannot leave in an audit, in a request that is merged with others, after
+        an earlier request has unlearned its data, or if only one peer would remain.
+
         Args:
             peer: The owner, by index or vertex name.
             departure: With ``relay`` the peer keeps forwarding other peers' models.

@@ -100,7 +100,9 @@ class LocalSteps:
             builds them from a function or a torch scheduler.
         cosine_rounds: Round at which the cosine decay ends; None is the last round.
         crop_padding: Random crops: in every step, each image is padded by this many
-            zeros on all sides and cropped to its size at a random position.
+            zeros on all sides and cropped to its size at a random position. Crops and
+            flips depend only on the seed, peer, step and sample, so resuming,
+            retraining and exact influence stay exact.
         flip: Whether to mirror each image horizontally with probability 1/2 in every
             step. Like crops, flips follow from the seed and apply only in local steps,
             including those of recovery rounds. Newton steps and their certificates
@@ -356,7 +358,7 @@ class SimulationConfig:
         patience: Early stopping: the number of evaluations without a better test score
             after which training stops. The run then ends at the best evaluation, as if
             ``rounds`` had been that round, but with the kernel of the full length. None
-            trains for all rounds.
+            trains for all rounds. A run with early stopping writes no checkpoints.
         local_layers: Names of layers or parameters, e.g. ``("head",)``, that stay at
             each peer and are never weighted or sent (personalization). Influence on
             them does not spread, and protocols that give all peers one model reject

@@ -147,7 +147,8 @@ class TrainedRun:
     """A trained network of peers, as returned by ``simulate``.
 
     Attributes:
-        topology: The communication graph.
+        topology: The communication graph. A server holds no data and is not a peer;
+            message logs give it the index -1.
         data: The peers' local datasets.
         model: The model, as a function of one peer's flat parameter vector.
         config: The training configuration.
@@ -333,6 +334,23 @@ class TrainedRun:
         noise and kernel are the same. A finished schedule keeps its last rate. A run's
         folder is updated, and ``resume`` completes an interrupted step.
 
+        The two agree bit for bit, unless the longer run gets a faster kernel, which
+        rounds differently.
+
+        A trainer's state depends on forgotten samples, and further training would bring
+        their influence back. Protocols with a guarantee therefore reset it, including
+        optimizer state, gradient trackers, CHOCO's copies, push-sum weights, token
+        accounts and messages in flight. With compression, this can reduce accuracy for
+        a few rounds. Plain ``fine-tune`` keeps the state unless a peer leaves. Training
+        rounds after a request are compressed as before, but a protocol's own messages
+        are not.
+
+        Many protocols end with *recovery rounds*, which are ordinary training rounds
+        that restore accuracy. Their default number is a fraction of the training
+        rounds, not counting those that earlier requests added. The cost of ``retrain``
+        grows as training continues, and so does that of protocols whose budget is a
+        fraction of it.
+
         Args:
             rounds: Number of further rounds, >= 0.
             execution: Settings that affect only speed and display.
@@ -369,6 +387,10 @@ class TrainedRun:
         The peer takes the next index and starts from the average of its neighbours'
         models. All optimizer state restarts. A run with a folder is changed there, and
         the folder stores the samples.
+
+        The model ``ridge-head`` is solved again. Retraining, influence and audits
+        repeat the joins. Metropolis-Hastings mixing weights are recomputed; with other
+        weights, each neighbour gives the new peer at most half of its self-weight.
 
         Args:
             samples: The peer's samples, as one entry of ``PeerData.from_tensors``; for

@@ -40,6 +40,9 @@ FLOOR = 1e-20
 class PushSum:
     """Stochastic gradient push: local steps and gossip on a directed topology.
 
+    ``rr-du`` and the solver ``token`` of ``fast-retrain`` pass a model from peer to
+    peer, and need an undirected topology.
+
     Attributes:
         least_mass: A local step on a model of mass w is amplified by 1/w, and a peer
             that receives little has little mass. Below this mass, in [0, 1], steps are

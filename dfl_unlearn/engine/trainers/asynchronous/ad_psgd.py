@@ -33,6 +33,9 @@ class AdPsgd(EventTrainer):
     Speeds come from ``SimulationConfig.clock``; ``period_s`` only divides time into
     rounds.
 
+    Each peer averages with a neighbour and applies its stale update. N peers send about
+    2N messages per period, and the data of fast peers count more.
+
     Example:
         >>> from dfl_unlearn import AdPsgd, NetworkClock, SimulationConfig
         >>> clock = NetworkClock(speed_spread=0.5)

@@ -46,6 +46,10 @@ class AsyncGossip(EventTrainer):
     silent. A peer that falls more than a period behind merges without training. See
     also ``EventTrainer``.
 
+    By default, a peer sends its model to a random neighbour, which merges it and
+    trains. N peers send N messages per period, or 2N with pull. The degrees and the
+    merge rule decide whose data count more.
+
     Attributes:
         exchange: ``push`` sends the local model, ``pull`` requests the neighbour's, and
             ``push-pull`` does both. A reply holds the model from before the merge.

@@ -28,6 +28,9 @@ class PairwiseGossip(EventTrainer):
 
     A straggler trains in a meeting with probability 1 / ``slowdown``.
 
+    N peers send about N messages per period. The data of peers with a high degree count
+    more.
+
     Example:
         >>> from dfl_unlearn import PairwiseGossip, SimulationConfig
         >>> config = SimulationConfig(rounds=50, trainer=PairwiseGossip())

@@ -27,6 +27,8 @@ class RandomWalk(EventTrainer):
 
     With the default ``period_s`` a model makes about one hop per round.
 
+    Models are never averaged, and a period has up to about ``walkers`` messages.
+
     Attributes:
         walkers: Number of independent walks; they start at evenly spaced peers.
         hop: ``weights`` samples the next holder, possibly the same peer, by the mixing
