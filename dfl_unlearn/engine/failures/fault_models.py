@@ -87,6 +87,17 @@ class ScheduledChurn:
     reset to 0. To restart from its neighbours it stays down until one of their messages
     arrives.
 
+    ``retrain``, ``fast-retrain``, ``short-retrain``, ``newton-fisher`` and ``rr-du``
+    can forget a departed peer's samples, alone or as part of a class. The first peer
+    that is online announces the request. No step reads the missing samples, and options
+    that would need them are refused. Retraining runs without the departed peers from
+    its first round, and the scores of further training exclude them. ``departed`` lists
+    them and ``members`` lists the others, both on an outcome and on a run.
+
+    Until its samples are unlearned, a departed peer still relays models in the rounds
+    that ``retrain`` repeats. It is not counted among the peers that a ``pending``
+    request covers.
+
     Attributes:
         events: Triples (round, peer, event) with rounds from 0. An event holds from its
             round on; within a round, later entries take precedence.

@@ -80,13 +80,31 @@ class FaultPlan:
       sent with a mass w, and a peer's parameters are the estimate x/w. This preserves
       the mass-weighted mean, but a single round does not preserve the unweighted mean.
 
+    ``retrain``, ``short-retrain`` and a rewind to the start repeat the training, and
+    each repeated round has the same faults as it had the first time, even with new
+    noise or another seed. All other rounds get new faults.
+
+    In the costs of a protocol, only peers that work count gradients, and training
+    rounds take the same simulated time as they do in training. A round spent resending
+    or waiting lasts as long as a training round without faults. A straggler computes
+    ``slowdown`` times more slowly. ``experiments/churn.py`` measures the cost of churn.
+
+    Under faults, ``newton-fisher`` always takes 128 all-reduce operations (sums over
+    all peers). If it needs more, its guarantee becomes conditional. If it needs fewer,
+    it fills up with empty ones, and a note in the outcome and below its tables says
+    that the cost includes this padding. Empty messages suffice because the guarantee
+    does not cover messages, but in a deployment they would have to take as long as real
+    ones. If nothing can fail, as with ``MessageLoss(p=0)``, no padding is sent.
+
     Attributes:
         models: The fault models; several of one kind act independently. At most one
             ``Delay``, and at most one message-forging attack per peer.
         weight_policy: As above.
         token_timeout: Rounds without a response after which the last acknowledged
             holder of a token resumes.
-        patience: Rounds that a forget request waits for peers that are down.
+        patience: Rounds that a forget request waits for peers that are down. An error
+            then names them. Only a protocol that passes a model from peer to peer, such
+            as ``rr-du``, continues without them.
 
     Example:
         >>> from dfl_unlearn import FaultPlan, SignFlip, SimulationConfig

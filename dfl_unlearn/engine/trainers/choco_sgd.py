@@ -65,6 +65,8 @@ class ChocoSgd:
     choices; once one differs, the two runs of the mode ``leave_out`` diverge by more
     than the direct influence. The mode ``mixing_power`` ignores compression.
 
+    The supported attacks are ``sign-flip`` and ``label-flip``.
+
     Attributes:
         compression: ``top-k`` sends the largest entries, ``random-k`` random entries,
             ``qsgd`` all entries with stochastic rounding, and ``sign`` their signs.

@@ -31,6 +31,9 @@ class GradientTracking:
 
     A round reports the loss at the parameters that it produces.
 
+    The trainer's state keeps a Byzantine peer's forged values forever, unless the peer
+    is unlearned with ``departure="leave"``, which resets it.
+
     Example:
         >>> from dfl_unlearn import GradientTracking, LocalSteps, SimulationConfig
         >>> full_batch = LocalSteps(batch_size=None)

@@ -58,6 +58,10 @@ class RobustGossip(StatelessTrainer):
     effect was below rounding error. Once a choice of Krum differs, its two runs diverge
     by more than the direct influence.
 
+    On a ring, ``median`` and ``trimmed-mean`` can prevent consensus. With a small
+    ``tolerance``, ``balance`` can leave every peer training alone. For another rule,
+    write a trainer with ``combine``; see docs/adding.md.
+
     Attributes:
         rule: The rule by which a peer aggregates n models, including its own.
             ``median`` and ``trimmed-mean`` are coordinate-wise. ``krum`` selects the

@@ -184,6 +184,8 @@ class EventTrainer(ABC):
     ``peer_weighting="updates"``, ``reset_optimizer``, forged messages, Flower clients
     or models with custom averaging.
 
+    The only supported attack is ``label-flip``.
+
     Attributes:
         period_s: Simulated seconds per round. None uses the time that a median peer of
             ``SimulationConfig.clock`` needs for the mean local steps and one message.
