@@ -53,6 +53,10 @@ class SecondOpinion:
 def second_opinion(ledger: PrivacyLedger, delta: float = 1e-5) -> SecondOpinion:
     """Cross-check the epsilon of DP training with Opacus's PRV accountant.
 
+    For 1,000 rounds with sampling rate 0.01, noise multiplier 1.1 and delta = 1e-5, the
+    ledger gives 1.71 and Opacus 1.53. The second value covers only one direction of the
+    neighbouring relation, so certificates never use it.
+
     Args:
         ledger: The ledger of a run trained with ``dp-gossip``, ``run.ledger``.
         delta: In (0, 1).

@@ -55,6 +55,18 @@ from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterErro
 class DpGossip(StatelessTrainer):
     """Decentralized DP-SGD: clipped gradients of Poisson batches, noise, gossip.
 
+    The kernel ``ghost`` speeds up clipping with Opacus's formulas for per-sample norms.
+
+    After a request, summaries, tables, reports and receipts show the epsilon of the
+    retained samples. ``fast-retrain``, ``short-retrain``, ``fed-eraser``,
+    ``fed-recovery``, ``fed-osd`` and ``pdudt`` refuse a private run.
+
+    The retrained reference of an evaluation shares the noise of training, so never
+    publish it together with the trained models. The exception is a call of ``compare``
+    that includes ``retrain``, which draws new noise. ``benchmark`` and sweeps always
+    share the noise, so their row ``(retrained)``, and the gaps to it, can differ from
+    those of ``compare``.
+
     Attributes:
         clip_norm: Bound C on the L2 norm of every per-sample gradient (data term).
         noise_multiplier: Standard deviation of the noise on the sum, divided by C.

@@ -58,6 +58,16 @@ class Langevin(SupportAttributes):
     constant learning rate. The number of rounds, at least 1, follows from public
     constants and the size of the forget set.
 
+    The protocol forgets samples or a class, and only if no protocol other than it and
+    ``dp-gossip`` has served a request since the last retraining. Its bound covers all
+    samples forgotten since then, and the rounds grow with the logarithm of that total.
+
+    The proof, which also covers the ``rounds`` of ``DpGossipBaseline``, needs bounded
+    inputs, the default ``form="atc"`` and a fixed topology without faults. The learning
+    rate must be at most 2 / (beta + lambda), where beta is the smoothness of the loss
+    and lambda the L2 regularization. For softmax regression, ``clip_norm`` must be so
+    large that no gradient is clipped.
+
     Attributes:
         epsilon: Maximum privacy loss of all peers' final models, at least 1e-6.
         delta: Failure probability of the guarantee, in (0, 1).
