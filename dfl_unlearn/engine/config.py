@@ -318,7 +318,11 @@ class SimulationConfig:
             digests may vary. Language models, dropout, layer-wise optimizers and
             recurrent layers (without cuDNN) run one peer at a time. Callbacks receive
             rounds in groups, because the host waits for the device only in each step of
-            Adafactor and each round after a forget request.
+            Adafactor and each round after a forget request. Noise, the corrections of
+            convex models, exact influence and the classifiers of attacks stay on the
+            CPU, and evaluation copies the models there. A machine without the run's GPU
+            evaluates the run on its CPU. ``benchmarks/device.py --check`` exits with 1
+            if a GPU fails or differs from the CPU by more than rounding.
         block_peers: Peers per unit of work; part of the run's identity.
         chunk_peers: Peers trained together in cache; ``auto`` is 16, on a GPU 1024.
         threads: Number of CPU threads in training, unlearning and evaluation; affects
@@ -351,7 +355,8 @@ class SimulationConfig:
             peer trains on between two evaluations, and at least 128. It is not used
             with ``patience`` or for a test set of up to 500 samples. See
             docs/running.md. This setting affects neither the parameters of a round nor
-            the metrics of a forget request.
+            the metrics of a forget request. Above 20 million predictions, final scores
+            and metrics use a stratified subset.
         privacy_budget: Limits enforced by the privacy ledger.
         clock: Speeds of the peers and their connections, for simulated time. It affects
             parameters only with event-driven trainers, whose events it orders.
@@ -568,6 +573,25 @@ def _check_early_stopping(config: SimulationConfig) -> None:
 class ExecutionConfig:
     """Settings that affect only speed and display, never results; not hashed.
 
+    With Ray, the calling process is the *driver*. A call starts Ray at most once, and
+    warns if there are fewer blocks of ``block_peers`` peers than workers. The work is
+    divided as follows:
+
+    * The workers run training, further training, retrained references, ``retrain`` and
+      ``short-retrain``. They also run a rewind of all peers, or a protocol's other
+      training, if it has at least 20 rounds at a time.
+    * The driver runs solvers, walks from peer to peer, methods at one peer, influence
+      and evaluation. It also computes the summed gradients of ``fast-retrain``, on the
+      run's ``threads``.
+    * ``compare`` runs its protocols one after another, and ``benchmark(jobs=...)`` runs
+      them in parallel.
+
+    On a cluster, the driver sends the nodes the data, the graph and the modules that
+    the program imports. Ray's TLS variables are respected. A sweep's case requests
+    ``blas_threads`` CPUs, and a GPU if its ``device`` is ``cuda``; the driver stores it
+    when it ends. If a node is lost, its cases start again elsewhere and are still
+    stored only once, and a simulation continues with fewer workers.
+
     Attributes:
         engine: ``inline`` trains in this process and ``ray`` on worker processes;
             ``auto`` starts inline and switches to Ray if measured round times predict a
@@ -575,7 +599,8 @@ class ExecutionConfig:
         workers: Number of Ray workers. Each owns entire blocks of peers, so there are
             never more workers than blocks. With ``auto``, 1 means one per core.
         checkpoint_every: Rounds between checkpoints in the run folder; ``auto`` is one
-            about every 30 seconds.
+            about every 30 seconds. A checkpoint needs memory for a third copy of the
+            parameters.
         keep: Number of checkpoints retained in the run folder.
         max_block_retries: Maximum replacements of a block's worker in one round.
         block_timeout_s: Seconds after which a round counts as lost.
@@ -587,7 +612,10 @@ class ExecutionConfig:
         ray_allow_remote: Permission to send code and data to other machines. Required
             to join any cluster, even one on this machine.
         progress: Whether to show the progress of work that takes over two seconds.
-            Functions that are given no ``ExecutionConfig`` show it.
+            Functions that are given no ``ExecutionConfig`` show it. ``run_experiment``
+            shows none until you set ``progress=True``, and commands show none with
+            ``--json``. Progress is a bar in terminals and notebooks, and occasional
+            lines in a file or pipe.
         allow_large: Whether to start even if the estimated memory exceeds 80 % of the
             available memory. For a protocol, the estimate counts its copies of the
             models, but not a solver's own vectors.

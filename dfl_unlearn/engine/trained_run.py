@@ -240,6 +240,11 @@ class TrainedRun:
 
         By default this is a subset of a large test set, evenly spaced by label; see
         ``SimulationConfig.evaluate_rows``.
+
+        With such a subset, the retrained reference of an outcome evaluates only its
+        last round. ``outcome.reference.history.final`` is free, but reading the whole
+        curve repeats the retraining. For a nonconvex model,
+        ``run.record.training_residual`` is likewise computed when it is first read.
         """
         rows = self.info.get("arithmetic", {}).get(CURVE, self.config.evaluate_rows)
         return subsample_test_set(self.data.test, self.data.n, rows)
@@ -753,6 +758,12 @@ class TrainedRun:
         and writes ``erasure-receipt.txt``. It cannot be undone. Call it again if it is
         interrupted, or if the folder has gained files. This object still holds the old
         data; a call that writes to the folder reloads it first.
+
+        NFS keeps a deleted file under a hidden name (``.nfsXXXX``) while a program on
+        the same machine has it open. The package therefore closes its files at once. If
+        another program such as ``tail -f`` holds one, erasure stops without a new
+        receipt. This is tested on a ``bindfs`` mount, which hides open files in the
+        same way.
 
         Args:
             dry_run: Only list what would be erased.

@@ -103,6 +103,13 @@ class ProtocolComparison(ExportableTable, ResultsView):
     per sample get ``mia-loss-auc``. ``rounds-to-recover`` shows ``class kept`` if only
     the forgotten class makes up the difference from retraining.
 
+    Above 128 peers, printed comparisons and reports may score only some peers on the
+    test set and on the retained samples. They take at least 32 peers, one from each
+    quantile of the trained models' test score. If peers differ widely, as on a long
+    ring, such a mean can be off by a point or more. Scores of forgetting cover all
+    peers, since a backdoor may survive at only a few. So do ``to_frame()``, figures,
+    named metrics, and the stored tables of experiments and sweeps.
+
     Attributes:
         run: The trained run, unchanged.
         outcomes: One per protocol that executed the request, in the order given.

@@ -56,7 +56,10 @@ class FeatureOptions:
             reject it. Like an explicit ``batch_size``, it changes rounding, and so
             enters the cache key and the manifest.
         batch_size: Samples per forward pass; None is 8, or 128 on a GPU.
-        device: Device that runs the extractor, e.g. ``cuda``.
+        device: Device that runs the extractor, e.g. ``cuda``. A run folder recomputes
+            missing features on the CPU, and accepts the rounding differences of another
+            device or batch size. In bfloat16 those can be too large, so extract the
+            features on the GPU again before you open such a run.
         cache: Whether to cache features in the user's cache folder.
         progress: Whether to show progress on standard error.
 
