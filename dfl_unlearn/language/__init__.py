@@ -2,6 +2,23 @@
 
 Start with ``load_network``, ``LoraModel`` and ``peers_of``; ``tiny`` has a small model.
 Needs the extra ``language``. No method here has a certificate.
+
+The metrics of the TOFU benchmark (Maini et al. 2024) are:
+
+* ``forget-probability`` and ``retain-probability``: the probability of the answer, per
+  token.
+* ``forget-rouge`` and ``retain-rouge``: the ROUGE-L recall of the greedy answer, which
+  may be 12 tokens longer than the longest true one.
+* ``forget-truth-ratio``: the mean of min(R, 1/R). R is the geometric mean of the
+  probabilities of the ``perturbed_answers``, divided by that of the
+  ``paraphrased_answer``.
+* ``retain-truth-ratio``: the mean of max(0, 1 - R). It is shown only if it is named.
+* ``forget-quality``: the p-value of a Kolmogorov-Smirnov test of R against the same
+  peer's retrained model.
+
+``methods.build("dual-optim", base="npo")`` gives forgetting and retaining an optimizer
+each. Its base can also be ``sim-npo``, ``dpo``, ``grad-diff``, ``idk``, ``kl-min`` or
+``rmu``.
 """
 
 from importlib import import_module

@@ -68,6 +68,14 @@ _CLEARED = QAPair(question="(erased)", answer="(erased)")
 class LanguageModel(ModelWithData):
     """A causal language model on a set of texts, with all weights in the vector.
 
+    Training and scoring split a batch by its tokens times the vocabulary size to save
+    memory, but an unlearning method holds one whole batch.
+
+    ``load_run`` refuses a changed prompt, and changed retained texts or images. Once a
+    request is committed to the folder, the forgotten texts may be deleted and the rest
+    reordered, and each peer keeps its remaining texts. Several texts can share an
+    ``id``.
+
     Attributes:
         texts: The texts that the input indices refer to.
         encoder: Tokenizes the texts.

@@ -65,7 +65,12 @@ class LoraModel(LanguageModel):
     Attributes:
         rank: r of A ``(r, in)`` and B ``(out, r)``.
         scale: alpha / rank.
-        aggregation: The method by which peers average adapters.
+        aggregation: The method by which peers average adapters. ``factor``, the
+            default, averages A and B separately, which is inexact. ``freeze_a`` is
+            exact, but does not train A. ``product_svd`` and ``stack`` give the best
+            approximation at the adapter's rank, for one decomposition per layer, peer
+            and round. ``residual`` is exact, and keeps one full matrix per layer and
+            peer.
     """
 
     keeps_start = False

@@ -147,6 +147,17 @@ class NegativeFineTune:
 class Lune(NegativeFineTune):
     """Train a LoRA adapter on wrong answers to the forget set; no certificate.
 
+    As a protocol, the name ``"lune"`` takes 20 steps at the learning rate 0.001 with
+    ``retain_weight=1``. ``AtPeer(reentry="pinned")`` keeps the change at the owner,
+    outside ``outcome.state.params``. Read it with ``personalized_params`` of
+    ``engine.personal_state``, which takes ``outcome.state.params`` and
+    ``outcome.personal``.
+
+    With ``answers="base"``, the adapter learns the base model's prediction at every
+    token of a forgotten answer or document. An adapter that was loaded counts as part
+    of the base. The method therefore refuses a model that has not been trained yet, or
+    whose base has seen the texts (``saw="these_data"``).
+
     Attributes:
         steps: Step count, batch size and optimizer. The default suits the built-in
             tiny models; for a pretrained one, start with 12 steps at 4e-4.

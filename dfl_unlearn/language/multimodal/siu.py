@@ -62,6 +62,11 @@ _FROM_FORGET_SET = (
 class Siu:
     """Single image unlearning: rename a concept, preserve the rest; no certificate.
 
+    If only the name ``"siu"`` is passed as a protocol, the images come from the
+    request. Unlike the paper, this trains on all forgotten images and on the owner's
+    retained ones. With SmolVLM at three peers, it was more selective than ``Siu``
+    without retained pictures (docs/papers.md). Check the other concepts in either case.
+
     Attributes:
         concept: The concept to unlearn, with one image. None takes the images and
             names from the forget set, whose ``VisualQA`` need the name as their
