@@ -59,6 +59,19 @@ class AppSteps(LocalSteps):
     ``norm_bound`` are not supported. Import the app yourself before resuming a run; Ray
     workers must be able to import it too.
 
+    Certificates reach at best these statuses:
+
+    * ``retrain`` is ``certified_conditional``, with epsilon 0.
+    * ``fast-retrain`` on a strongly convex model is ``exact``, and ``newton-fisher``
+      with ``recovery_rounds=0`` on a convex model is ``certified``. Both refer to the
+      loss of the model given to ``simulate``, rather than the app's.
+    * ``newton-fisher`` with recovery rounds, ``noisy-fine-tune``, ``rr-du`` and
+      ``certified-removal`` are ``certified_conditional``.
+    * ``at-peer`` with ``r2d`` is ``heuristic``.
+    * ``at-peer`` with ``reentry="rewind_network"``, ``fine-tune`` with ``epsilon``,
+      ``dp-gossip`` and ``langevin`` are rejected, because their proofs assume plain
+      SGD.
+
     Attributes:
         app: The ClientApp as ``pyproject.toml`` names it: ``"package.module:app"``.
         config: Sent with every message, together with ``server-round``.

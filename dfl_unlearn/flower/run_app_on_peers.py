@@ -63,6 +63,10 @@ def run_app(
     the peer. ``num-supernodes`` is read from the app's default federation, even after
     ``flwr run`` has commented that out.
 
+    The server's average is used only for the server's own evaluation, so FedProx pulls
+    each peer towards its own model. The first message is sent twice, to detect unseeded
+    randomness or global state.
+
     Args:
         app: The folder that ``flwr run`` takes, or a pair (ClientApp, ServerApp).
         topology: A name, a file, a graph, a ``Topology`` or a schedule of them.
