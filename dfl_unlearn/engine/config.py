@@ -355,8 +355,7 @@ class SimulationConfig:
             peer trains on between two evaluations, and at least 128. It is not used
             with ``patience`` or for a test set of up to 500 samples. See
             docs/running.md. This setting affects neither the parameters of a round nor
-            the metrics of a forget request. Above 20 million predictions, final scores
-            and metrics use a stratified subset.
+            the metrics of a forget request.
         privacy_budget: Limits enforced by the privacy ledger.
         clock: Speeds of the peers and their connections, for simulated time. It affects
             parameters only with event-driven trainers, whose events it orders.
@@ -599,7 +598,7 @@ class ExecutionConfig:
         workers: Number of Ray workers. Each owns entire blocks of peers, so there are
             never more workers than blocks. With ``auto``, 1 means one per core.
         checkpoint_every: Rounds between checkpoints in the run folder; ``auto`` is one
-            about every 30 seconds. A checkpoint needs memory for a third copy of the
+            about every 30 seconds. A checkpoint needs memory for one more copy of the
             parameters.
         keep: Number of checkpoints retained in the run folder.
         max_block_retries: Maximum replacements of a block's worker in one round.

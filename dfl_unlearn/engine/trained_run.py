@@ -339,8 +339,8 @@ class TrainedRun:
         noise and kernel are the same. A finished schedule keeps its last rate. A run's
         folder is updated, and ``resume`` completes an interrupted step.
 
-        The two agree bit for bit, unless the longer run gets a faster kernel, which
-        rounds differently.
+        Training in two parts and training at once agree bit for bit, unless the longer
+        run gets a faster kernel, which rounds differently.
 
         A trainer's state depends on forgotten samples, and further training would bring
         their influence back. Protocols with a guarantee therefore reset it, including

@@ -154,9 +154,10 @@ class Lune(NegativeFineTune):
     ``outcome.personal``.
 
     With ``answers="base"``, the adapter learns the base model's prediction at every
-    token of a forgotten answer or document. An adapter that was loaded counts as part
-    of the base. The method therefore refuses a model that has not been trained yet, or
-    whose base has seen the texts (``saw="these_data"``).
+    token of a forgotten answer or document. This forgets only what was learned since
+    the ``LoraModel`` was built, and an adapter that was loaded counts as part of the
+    base. The method therefore refuses a model that has not been trained yet, or whose
+    base has seen the texts (``saw="these_data"``).
 
     Attributes:
         steps: Step count, batch size and optimizer. The default suits the built-in

@@ -42,8 +42,7 @@ class ScopeAware:
 
     Attributes:
         base: A method that minimizes a loss on the forget and retain sets, or its name
-            for its default settings. The default is NPO with 60 steps. As a protocol,
-            it uses the default steps of its base method.
+            for its default settings. The default is NPO with 60 steps.
         weight: Weight eta of the term; 0 gives the base method.
     """
 
