@@ -151,6 +151,11 @@ def unlearn(
     ``run`` is not modified. The outcome holds the new state and its own fork of the
     privacy ledger, so any number of protocols can be tried on the same run.
 
+    ``compare``, ``benchmark`` and experiment files reject a request for records that
+    are only in the test set, which ``unlearn`` accepts. A request for rows that were
+    never used at all, such as incomplete ones, is rejected everywhere. For data without
+    ids, the printed outcome names the first positions that were forgotten.
+
     Args:
         run: The trained run.
         request: The forget request; peers may be given by their topology labels. A list

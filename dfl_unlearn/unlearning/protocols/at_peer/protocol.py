@@ -190,6 +190,10 @@ class AtPeer(AtPeerFields, SupportAttributes):
         and the epsilon of a private run becomes infinite. Other methods that read the
         owner's retain set reject the request.
 
+        The outcome's notes list the deviations from the published method. To run a
+        method exactly as it is, on one model, train on the topology ``"single"`` with
+        one peer, and pass ``AtPeer(method="salun")`` as the protocol.
+
         Args:
             method: A registered method, its class or its name. A name, a class or an
                 object built without arguments gets hyperparameters chosen for networks.
