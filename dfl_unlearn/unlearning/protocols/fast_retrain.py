@@ -128,6 +128,14 @@ class FastRetrain(SupportAttributes):
     A model that learns an ``nn.Embedding`` or ``nn.EmbeddingBag`` is exempt from 2 and
     3, because a step teaches only the rows that its batch uses.
 
+    The cap in 3 refers to training on all samples, so that the request, faults and the
+    clock do not change the model. The plan can therefore cost more than a retraining
+    that is much cheaper than training was. Under churn or a network split, the note on
+    costs compares only gradients, since ``retrain`` also waits for absent peers.
+
+    The token applies the run's crops and flips and uses training mode, as summed steps
+    do.
+
     Attributes:
         tolerance: The solver stops when the model is provably within this L2 distance
             of the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
