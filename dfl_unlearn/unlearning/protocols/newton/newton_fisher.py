@@ -107,6 +107,11 @@ class NewtonFisher(NewtonFields, SupportAttributes):
     a third of the gradients of ``retrain``, but it may always use 2,000 gradients. The
     outcome has a note if the retain loss does not recover.
 
+    The refitted network is a different model, and often a more accurate one, so its
+    predictions can be further from those of ``retrain`` than the original model's were.
+    For a strongly convex model, the number of steps depends on ``residual_cap``, ``l2``
+    and the scale of the inputs.
+
     With ``curvature="local"`` under a view scope, ``residual_cap`` must cover about
     half of the correction, so the noise overwhelms the model beyond a few samples.
 

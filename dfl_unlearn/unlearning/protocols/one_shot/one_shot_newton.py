@@ -121,6 +121,12 @@ class OneShotNewton(SupportAttributes):
     move to another peer, need extra messages. ``local_layers`` are not supported, and
     private training stores no statistics, because they have no noise.
 
+    The statistics of a ``ridge-head`` are the integer sums XᵀX and YᵀX, which stay
+    exact after any number of requests. For other strongly convex models, they are the
+    gradient g and the Hessian H near the minimizer θ. The requester subtracts the terms
+    of the forget set and steps to θ - H⁻¹g; a later request has a larger error bound.
+    Further training or another protocol makes stored statistics invalid.
+
     A run without statistics gets them computed first. Either way their cost is
     ``outcome.preparation``, not part of ``outcome.cost``. See ``docs/newton.md``.
 
