@@ -94,6 +94,14 @@ class RrDu(RrDuFields, SupportAttributes):
     from the retain set, with a tenth of training's gradients, or up to a third after
     short training.
 
+    Convex models use an adaptive learning rate. Neural networks use Adam, whose state
+    travels with the token and triples the size of each message.
+
+    The default takes no ascent steps, because steps that the noise hides cannot cause
+    the forgetting. With Gaussian noise, epsilon 1 and delta 1e-5, a walk that removes a
+    backdoor in 95 % of its runs would also remove it in at least 91.6 % without reading
+    the forget set.
+
     The token takes laps over all peers instead if the default walk:
 
     - misses a peer that laps reach, as on a star of 100;
@@ -108,6 +116,9 @@ class RrDu(RrDuFields, SupportAttributes):
     ``local_batches``, another option of the route, custom steps or a ``residual_cap``
     keeps the random walk. Under faults, a lap bypasses an edge after three times
     ``token_timeout``, and skips the peers to which no path remains until the next lap.
+
+    The choice of laps reads no samples, and the token of ``fast-retrain`` makes it too.
+    A note reports the laps, or counts the peers that a random walk missed.
 
     Clipping and noise use float64. The default steps, which are post-processing, use
     training's dtype and device. Other steps stay in float64, as do linearized networks,
@@ -154,6 +165,9 @@ class RrDu(RrDuFields, SupportAttributes):
     @classmethod
     def preset(cls, name: str) -> "RrDu":
         """Return a named set of hyperparameters.
+
+        A run with a finite privacy budget rejects ``lamri2026``, whose epsilon is
+        infinite.
 
         Args:
             name: ``rigorous`` (the defaults), or ``lamri2026``: the source's 100 hops,
