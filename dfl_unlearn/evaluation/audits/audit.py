@@ -95,7 +95,12 @@ def audit_epsilon(
     function. The audit inserts upper Clopper-Pearson limits of both rates, and tests
     the resulting ``mu_lower``. It does the same for ``dp-gossip``, whose full-batch
     rounds compose to one Gaussian mechanism. For any other certificate, it tests
-    ``epsilon_lower``.
+    ``epsilon_lower``. That test is much weaker, because epsilon shows only in events
+    that are about as rare as delta.
+
+    An audit of ``dp-gossip`` sees only the final models, and needs a convex model that
+    was trained with full batches (``rate=1``). The command ``dfl-unlearn audit`` exits
+    with code 3 if the certificate is refuted.
 
     Args:
         run: The trained run; each replica retrains its configuration from scratch.

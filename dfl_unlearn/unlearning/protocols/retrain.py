@@ -47,6 +47,10 @@ class Retrain(SupportAttributes):
     forgotten positions empty. Forgotten samples never reach the module: a retained
     sample with weight 0 takes their place.
 
+    With reused batches, a peer takes as many steps as before, but with fewer samples.
+    Its result does not depend on the values of the forgotten samples, although an
+    observer could tell it from the result of a peer that never stored them.
+
     Attributes:
         coupled: Whether all randomness (initial parameters, batch order) is reused, so
             that only the data differs. A private run reuses none in either case: an
