@@ -95,6 +95,23 @@ class ProtocolContext:
     change outside ``train``, momentum and the trainer's other state restart. Under
     transient faults, it resends every message but those of training until it arrives.
 
+    ``local`` and ``gradients`` compute on the run's device, while ``models`` are on the
+    CPU. The context raises an error for what it cannot simulate:
+
+    - ``gossip``, ``neighbours`` and ``send`` need a topology that does not change over
+      time.
+    - ``local`` needs an ordinary PyTorch module, not a linearized or language model.
+    - With ``local_layers``, no model can be sent outside training.
+    - Under transient faults, a ``release`` needs ``serves_faults``, which declares that
+      the proof covers them. The protocol can then use one ``broadcast``, followed by
+      ``recover``.
+
+    A protocol may also do without the context and build its ``Outcome`` itself. It can
+    then declare ``reads``, ``kinds`` or ``needs`` as separate attributes, and its costs
+    are whatever it states. An unregistered class ``MyProtocol`` appears as
+    ``my-protocol``. A baseline is registered in
+    ``dfl_unlearn.unlearning.contracts.baselines``.
+
     Args:
         protocol: The protocol, for its name and its ``ProtocolSupport``.
         run: The run that ``unlearn`` was given; it is not modified.
@@ -262,7 +279,9 @@ class ProtocolContext:
 
         They use training's precision, kernels and device, or if ``exact`` float64.
         As in ``local``, they read ``samples``: never those of an earlier request, and
-        the forget set only before the release.
+        the forget set only before the release. The result's ``mean(params, rows)`` is
+        the gradient on rows of ``run.data.store``. Outside ``training_mode``, it is
+        taken in evaluation mode.
         """
 
         def on_read(rows: Rows) -> None:
@@ -479,6 +498,12 @@ class ProtocolContext:
     ) -> Tensor:
         """Charge the ledger, add the certificate's noise, and give it to the outcome.
 
+        After a single release, the context refuses batches and gradients of the forget
+        set. For another observer than that of ``certify``, pass a certificate from
+        ``dfl_unlearn.accounting.certificate.certify``, whose assumptions must include
+        ``*run.conditions(request)``. The ledger composes several releases, so it cannot
+        use amplification by iteration or by a peer's limited view.
+
         Args:
             value: Any shape. Afterwards, all peers must ``adopt`` models that are
                 computed from the result.
@@ -549,6 +574,16 @@ class ProtocolContext:
         self, *, preparation: Mapping[str, Any] | None = None, **fields: Any
     ) -> Outcome:
         """Settle the ledger and return the result.
+
+        After a release, it rejects a multiple of a model from before the noise, an
+        unchanged layer, and noise that cancels between peers.
+
+        The metric ``remaining-influence`` checks every certificate with epsilon = delta
+        = 0 for all parameters, even a conditional one. Before it refutes a claim, it
+        repeats the protocol on the real run, and raises an error if that gives other
+        models. If a result is exact only up to rounding, bound the L2 norm of that
+        error by a numeric assumption named ``rounding of the released model``, and
+        measure ``twin-parameter-distance``. Its mean may then be up to twice the bound.
 
         Args:
             preparation: The ``Cost`` fields of precomputed statistics that were used.

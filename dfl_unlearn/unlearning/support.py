@@ -25,6 +25,14 @@ Query = Literal[
 class ProtocolSupport:
     """What a protocol supports; its class attribute or property ``supports``.
 
+    Without declared ``reads``, a protocol may read ``run.topology``, ``run.config`` and
+    ``run.rng`` directly. Its reads count as unknown if it reads anything else of the
+    run or of the context's ``run`` and ``retain``, or has a field that is no JSON
+    value. A private run with a limited ``privacy_budget`` needs declared ``reads``,
+    because the budget is checked before the protocol starts. If a protocol reads the
+    training record or unreleased state, its certificate must compare with a model that
+    saw none of the earlier forget sets.
+
     Attributes:
         kinds: The supported request kinds; None is all that concern samples.
         reads: All that it reads, from ``engine.run_events.Source``. With None, that is

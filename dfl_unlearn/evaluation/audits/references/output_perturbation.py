@@ -34,6 +34,11 @@ class OutputPerturbation(ReplicatedExperiment):
     The distinguisher sees all peers' final models. The protocol must draw its noise
     from its ``rng`` and must not change the models after adding it.
 
+    For another kind of reference, an entry of ``audits`` returns an ``AuditExperiment``
+    of ``dfl_unlearn.evaluation.audits.references.experiment_interface``. The command
+    ``dfl-unlearn audit`` uses the same registry, whose entry-point group is
+    ``dfl_unlearn.audits``.
+
     Args:
         setting: The run and request under audit, as passed to an entry of ``audits``.
         protocol: The protocol that issues the certificate.
