@@ -188,6 +188,9 @@ class Topology:
           robust ones, only clipping uses W.
         - A schedule replaces W. To keep your own weights, let it return a ``Topology``.
 
+        Message loss on a directed schedule needs ``FaultPlan(weight_policy="self")``.
+        Under push-sum, message loss, network splits and churn need ``"push_sum"``.
+
         Args:
             graph: At least two nodes, with any names. An array or a tensor of shape
                 ``(N, N)`` is an adjacency matrix, or W itself for the rule ``user``.

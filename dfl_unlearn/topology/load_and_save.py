@@ -76,6 +76,11 @@ def load_topology(
     file, including Pajek's ``*Matrix``, the arc j -> i carries ``W[i, j]``; such a file
     needs ``directed=True``, whereas a matrix does not.
 
+    A file may hold GraphML, GML, GEXF, Pajek, METIS, an adjacency list, an edge list,
+    or a matrix as text or in the format of NumPy, SciPy or Matrix Market. In an
+    experiment file, set ``use`` and ``mixing`` under ``[topology]``. A saved run stores
+    W, so it does not need the file again.
+
     Args:
         name_or_path: E.g. ``"ring"``, ``"karate-34"``, ``"chordal-ring"`` once it is
             registered, ``"mine.graphml"``, ``"mine.toml"``.

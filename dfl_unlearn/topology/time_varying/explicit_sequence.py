@@ -98,6 +98,9 @@ class ListedNetworks(ChangingNetwork):
         A function that is given as a run's ``schedule`` is recorded for the run's
         rounds; call this method to record more. The list holds at most a million edges.
 
+        The graph of a single round need not be connected. The graphs are stored, so the
+        run can be resumed without your code.
+
         Args:
             function: Takes the round, from 0, and returns the same as
                 ``ChangingNetwork.network``. It is called once per round, in order.
