@@ -218,6 +218,8 @@ class PeerData:
         incomplete are skipped with a warning. Keys name the peers unless they are 0 to
         N - 1.
 
+        The option ``lists`` may also be the path of a JSON file with the indices.
+
         Args:
             dataset: A registered name, or a ``Dataset``.
             peers: Number of peers N.
@@ -499,6 +501,10 @@ class PeerData:
         - the table has a constant column, and an undeclared category has vanished from
           its file.
 
+        Ids are text, so ``007`` and ``7`` differ. With ``split="by_id"``, retraining
+        with full batches equals a new run on the file without the forgotten record, up
+        to rounding.
+
         Args:
             table: A pandas DataFrame, or the path of a CSV or Parquet file.
             label: Label column. Strings and integers are classes; other numbers are
@@ -591,6 +597,23 @@ class PeerData:
         by name. Use different seeds for two such extractors of one name, because noise
         that two releases share cancels. If you used a module, a function, ``public`` or
         ``dated``, pass the data to ``load_run`` again.
+
+        In an experiment file, write
+        ``features = { use = "dinov2-small", pixels = 98 }`` under ``[data]``. With
+        these settings, one CPU core extracts about 25 images per second.
+        ``experiments/certified_texts.py`` is a complete example for text.
+
+        A pretrained extractor may have seen a benchmark's images. The authors of
+        DINOv2, for example, removed near-duplicates only by similarity search, and also
+        trained on ImageNet-22k (Oquab et al. 2023, section 3). For
+        ``saw="older_data"``, the weights of ``dinov2-small``, ``resnet18`` and
+        ``all-MiniLM-L6-v2`` are recognized by their hash as public by the end of 2023.
+
+        When you move a run, copy the cache too, because another machine may round
+        differently.
+
+        If you write your own ``SimulationConfig`` for a head, set ``dtype="float64"``,
+        because float32 rounds more than ``newton-fisher`` allows.
 
         Args:
             extractor: ``random``, or ``random-conv`` for images, which need no
