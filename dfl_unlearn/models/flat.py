@@ -168,6 +168,10 @@ class FlatModel:
       the base weights, as in PiSSA, with a warning.
     - Activations are kept despite activation checkpointing.
 
+    ``tests/models/test_as_in_pytorch.py`` compares a round with plain PyTorch on models
+    of torchvision, timm, transformers and peft. Their updates and buffers agree within
+    1e-4 of their norm.
+
     Attributes:
         size: P, the number of parameters and running statistics.
         segments: Position of each named parameter in the vector, in torch's order.
@@ -360,6 +364,11 @@ class FlatModel:
         distillation, only read them. ``noisy-fine-tune`` and the default ``rr-du``
         start them afresh. ``newton-fisher``, ``one-shot-newton``, ``fed-recovery``,
         ``pdudt``, ``r2d`` and ``influence-unlearning`` reject a model that has them.
+
+        Spectral normalization, and batch normalization without running statistics, are
+        rejected. Class weights and ``reduction="sum"`` also make the loss of a batch
+        differ from its per-sample mean. Clipping and membership attacks reject a loss
+        that only compares samples, such as a ranking or Cox loss.
 
         Args:
             module: It is copied; it may draw random numbers only in training mode.

@@ -49,6 +49,15 @@ def linearized(
     does not depend on the peers' samples. A point pretrained on other data is far
     better than a random one; see ``docs/models.md``.
 
+    The output is f(x; θ_s) + c(x) J(x) w, where θ_s is the expansion point, J is the
+    Jacobian, and the peers train only w. The factor c(x) clips J to the norm ``bound``.
+    ``model.factors(inputs)`` returns these factors; if they are far below 1, raise
+    ``bound``.
+
+    The module must support ``torch.func.jvp`` in float64, and its batch normalization
+    must be frozen. The model runs only on the CPU, and cannot be defined in an
+    experiment file.
+
     Args:
         model: The neural network: a model with a named loss, a module, or (with
             ``public``) a registered name. A module's loss is inferred from ``public``,
