@@ -144,6 +144,22 @@ def peers_of(
     so it gets the kernel ``loop``, which computes the whole graph, as evaluation does.
     The two agree up to rounding, and a stored run keeps its kernel.
 
+    A graph request works with ``unlearn``, ``compare``, ``benchmark``,
+    ``commit_outcome`` and the report. Its edges may also be a table of two columns. The
+    LiRA attack, audits, and runs that a peer has joined do not support it.
+
+    In a network, ``idea`` adds no noise, and ``ceu`` and ``cgu`` reject ``sgc``,
+    because their proofs do not carry over. The result of ``gnn-delete`` or
+    ``graph-eraser`` is lost if retraining, ``newton-fisher``, ``fine-tune`` or
+    ``graph-editor`` follows.
+
+    If a model hardly learns from small features, scale them. That is safer than a
+    higher learning rate, which fails on some non-IID partitions.
+
+    After a commit, a stored run finds its nodes in any order, and keeps its split and
+    its classes. If the graph has no names or no features, clear a forgotten node but
+    leave it in its place.
+
     Args:
         parts: The partition.
         backbone: The architecture; decentralized training does not apply its dropout.

@@ -239,6 +239,18 @@ class _ModelCache(WeakKeyDictionary[object, dict[Any, Any]]):
 class Verifier:
     """Compares an unlearned GNN with retrained ones.
 
+    The five measures compare:
+
+    - ``residual-attribution``: the fraction of the attribution that falls on the
+      forgotten items;
+    - ``heat-shift``: the distribution of the attribution over all nodes;
+    - ``forgotten-shift``: the attribution of each forgotten item;
+    - ``explanation-distance``: the explanations of the neighbours' predictions;
+    - ``memory``: the extra confidence on forgotten training nodes, if there are any.
+
+    In a network, the first owner's models are compared by default. ``benchmark`` gives
+    no verdicts.
+
     Attributes:
         references: Number R of retrained models, >= 3.
         anchors: Maximum number of the forget set's neighbours to explain.
