@@ -38,6 +38,15 @@ def influence(
     Byzantine peers, Flower clients or a custom synchronous trainer. After a peer has
     joined, ``exact`` needs ``d-sgd``.
 
+    The default is ``exact`` for linear models and MLPs, where closed forms make it take
+    a few times as long as training. Other models need autograd for it, which is slower,
+    so they get ``leave_out`` unless the run is very small. Plots trace only up to the
+    last round that they show.
+
+    After a request, a peer that has left the network raises ``UnknownPeerError``. A
+    peer that had no data unlearned gets the ``mixing_power`` estimate for the present
+    graph, with a warning.
+
     Args:
         run: The trained run.
         peer: The peer's index, or its name in the graph.
