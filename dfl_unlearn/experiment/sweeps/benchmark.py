@@ -93,6 +93,20 @@ class BenchmarkResult(BenchmarkTable):
     the runs in which influence never arrived, or in which the folder's mode of
     influence was not available.
 
+    Under a schedule, the simulated time of unlearning is a lower bound. Tables, also
+    those of ``compare``, mark it with ≥ and never as the best, and frames gain the
+    column ``time-is-lower-bound``.
+
+    As in a comparison, ``rounds-to-recover`` is ``not reached`` if the accuracy ends
+    below retraining's. The cost of statistics that were computed in advance is printed
+    below the table.
+
+    ``peers`` and ``spectral-gap`` are axes of every benchmark. The ε that was set for
+    private training is the column ``training-epsilon``. ``effective-spread`` grows with
+    the number of peers, so compare it only between networks of equal size. The accuracy
+    of ``rr-du`` and ``noisy-fine-tune`` can be flat in ε, because they learn the model
+    again after adding their noise.
+
     Example:
         >>> from dfl_unlearn import BenchmarkResult, ForgetRequest, benchmark
         >>> request = ForgetRequest.whole_peer(3)
@@ -167,6 +181,19 @@ def benchmark(
     to its kind, and over 60 characters are cut to their ends and a hash. The legends of
     ``lines`` and ``privacy-utility`` show a protocol's own label. There are at most
     100,000 cases.
+
+    Here and in ``compare``, a protocol's row is ``not applicable`` if it does not
+    support the request, the model or its training, and ``failed`` if it raises a
+    ``NumericalError``. Any other error is a crash, and so is an invalid argument that
+    the protocol passes to the package. The result of a crash can be printed or turned
+    into a frame, but not exported to LaTeX or Markdown. A benchmark with a ``folder``
+    resumes once you have fixed the protocol; until then, its command removes the LaTeX
+    and Markdown tables of earlier calls.
+
+    All cases measure influence in the same way, which the table and the figure name. In
+    an experiment file, ``influence`` is set under ``[evaluation]``. There, a request's
+    ``kind`` may be ``"each-peer"`` or ``"poisoned"``, and ``kind = "peer"`` with
+    ``peers = [1, 3]`` forgets several peers at once.
 
     Args:
         topology: The communication graphs, as ``simulate`` takes them. ``single`` is
