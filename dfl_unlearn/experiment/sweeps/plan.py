@@ -87,6 +87,9 @@ class Sweep:
     protocols and metric functions. Data and a module's initial weights are then the
     same for all seeds.
 
+    An ``Experiment`` that you build in Python has ``training.seed = 0`` unless you set
+    it.
+
     Attributes:
         base: Tables of an experiment file, or an ``Experiment``.
         axes: Dotted field (or comma-separated fields that take the same value) -> its

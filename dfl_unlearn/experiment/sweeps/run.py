@@ -120,6 +120,10 @@ def run_sweep(
     or if the requester corrects alone. A commit deletes it, unless it keeps
     checkpoints.
 
+    ``SweepView.open(folder).summary()`` returns all metrics as a data frame. The
+    command ``dfl-unlearn sweep`` exits with the code of the first failed case (5 for a
+    killed worker), or with 130 or 143 after a signal.
+
     Args:
         sweep: The sweep.
         folder: Its folder, e.g. ``runs/topology``; created if missing.

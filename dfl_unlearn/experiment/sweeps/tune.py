@@ -125,6 +125,12 @@ def tune(
     the rounds that follow; every second trial has a ``target_forget_accuracy``. ``r2d``
     varies the rewound rounds. Exact protocols on a ``ridge-head`` have no space.
 
+    ``retrain``, ``dp-gossip`` and ``langevin`` have no search space, because their
+    options determine their guarantee. Without ``max_cost``, the trials span 2 % to
+    100 % of the cost of retraining. A note warns if tuning lost accuracy, if a chosen
+    value lies in the outer tenth of its range, or if a space has fewer settings than
+    there are trials.
+
     Args:
         topology: As in ``benchmark``.
         data: As in ``benchmark``.

@@ -145,6 +145,10 @@ class TuneResult:
     def plot(self, path: str | Path | None = None, **options: Any) -> "PaperFigure":
         """Draw each protocol's best objective at each budget, on validation samples.
 
+        Retraining and doing nothing are drawn as references. For the same figure on the
+        test set, benchmark the choices of several budgets together with ``retrain``,
+        and call ``result.plot("gap.pdf", "gap-cost")``.
+
         Args:
             path: A ``.pdf``, ``.svg`` or ``.png`` file to save it to, or None.
             **options: ``size``, ``font``, ``font_size`` and ``title``, as in ``plot``.
