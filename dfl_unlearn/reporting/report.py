@@ -45,6 +45,10 @@ def write_report(
     with the first of ``privacy-utility``, ``front-against-gap`` and ``gap-cost`` that
     applies, or else with a chart of any metric against any axis.
 
+    It stores influence to about 2 % precision, and measures it exactly only for the
+    peer that made the request, unless that is cheap for all peers. Above 200 peers it
+    shows the influence of one peer, and above 5,000 edges it draws no edges.
+
     Args:
         source: An outcome, several outcomes of one run, a run, a view, or a run folder
             with all its outcomes; a sweep, complete or not, as a view or a folder; or

@@ -73,6 +73,22 @@ def plot(
     are no protocols; above six curves, each protocol gets a panel. A protocol that
     lacks an axis has no heat map. ``where`` takes a name, a kind or the whole value.
 
+    Each protocol keeps its colour and marker in all figures, and variants such as two
+    values of ε differ in their markers. A result that does not depend on the horizontal
+    axis is a horizontal line. A graph has its own positions if every node has the
+    attribute ``pos``, or ``x`` and ``y``, or ``longitude`` and ``latitude``. With
+    ``ax``, the figure has neither ``caption`` nor ``frame()``.
+
+    The default ``metric`` of ``unlearning`` depends on what was forgotten:
+
+    - ``attack-success`` for samples with a backdoor;
+    - ``test-accuracy-gone`` for a whole class;
+    - ``contains`` for questions and answers;
+    - ``forget-accuracy``, ``forget-mse`` or ``forget-loss`` for other samples;
+    - a membership attack if retraining changes ``contains`` or ``forget-accuracy`` by
+      less than 10 points at every peer;
+    - ``parameter-distance`` for edges, or the test score if nothing was retrained.
+
     Args:
         source: A run, one or more outcomes, a comparison, a view, a sweep, a benchmark,
             the folder of a run or sweep, or the result of ``influence``.
