@@ -179,9 +179,9 @@ class Certificate:
     post-processing; ``run.events`` lists what each has read. Older state is what was
     stored before the noise was added, and still depends on the forget set.
 
-    - After a certified request that starts from older state, the guarantee holds with
-      the larger epsilon and delta of the two, if the later scope covers the earlier
-      one. The ledger composes both releases.
+    - After a certified request that starts from older state, an earlier guarantee holds
+      with the larger epsilon and delta of the two, if the later scope covers the
+      earlier one. The ledger composes both releases.
     - After any other request that starts from older state and is not ``exact``, it is
       ``heuristic``. If that request adds no noise, the ledger's epsilon is infinite.
     - After ``run.replaced`` with other models or with forgotten samples, it is

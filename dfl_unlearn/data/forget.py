@@ -295,8 +295,8 @@ class ForgetRequest:
         Spaces around an id are ignored. A binary id is given as ``bytes``, or in
         hexadecimal as ``bytes:65a1ff``. Data without ids have positions instead:
 
-        - A table counts all its rows, including held-out and incomplete ones, and an
-          ``arrays`` file counts its ``inputs``.
+        - A table counts all its rows as ``pandas.read_csv(file).iloc`` does, including
+          held-out and incomplete ones, and an ``arrays`` file counts its ``inputs``.
         - A built-in dataset, ``image-parquet`` and ``Dataset.of`` count the whole
           training set, also with the option ``rows``.
         - PyTorch subsets or loaders of one dataset count that dataset, through nested

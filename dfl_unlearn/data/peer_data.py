@@ -505,6 +505,9 @@ class PeerData:
         with full batches equals a new run on the file without the forgotten record, up
         to rounding.
 
+        ``data.preprocessing.transform(rows)`` standardizes new rows like the training
+        samples. An experiment file takes the same options for its table.
+
         Args:
             table: A pandas DataFrame, or the path of a CSV or Parquet file.
             label: Label column. Strings and integers are classes; other numbers are
@@ -609,8 +612,8 @@ class PeerData:
         ``saw="older_data"``, the weights of ``dinov2-small``, ``resnet18`` and
         ``all-MiniLM-L6-v2`` are recognized by their hash as public by the end of 2023.
 
-        When you move a run, copy the cache too, because another machine may round
-        differently.
+        When you move a run, copy the feature cache too, because another machine may
+        round differently.
 
         If you write your own ``SimulationConfig`` for a head, set ``dtype="float64"``,
         because float32 rounds more than ``newton-fisher`` allows.

@@ -249,7 +249,8 @@ class Verifier:
     - ``memory``: the extra confidence on forgotten training nodes, if there are any.
 
     In a network, the first owner's models are compared by default. ``benchmark`` gives
-    no verdicts.
+    no verdicts. All models are evaluated on the graph as it was before the request,
+    since no model can recognize a node that has lost its features and edges.
 
     Attributes:
         references: Number R of retrained models, >= 3.
