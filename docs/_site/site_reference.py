@@ -46,6 +46,8 @@ MODULES = {
         "language.texts",
         "language.text_files",
         "language.forget",
+        "language.methods.lune",
+        "language.multimodal.siu",
         "language.multimodal.loading",
         "language.tiny",
     ),
