@@ -28,7 +28,7 @@ data = PeerData.from_tensors([(x[p], y[p]) for p in parts], test=(x[test], y[tes
 # The module returns one logit per class, and every peer starts from its weights. If you
 # pass it directly to ``simulate``, guarantees are conditional, because the weights
 # might depend on the data. ``saw="no_data"`` declares that they are untrained.
-# :doc:`/docs/pytorch` covers batch normalization and custom losses.
+# :doc:`/docs/models` covers batch normalization and custom losses.
 
 cnn = nn.Sequential(
     nn.Conv2d(1, 8, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(72, 10)

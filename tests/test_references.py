@@ -64,6 +64,12 @@ def test_documents_that_are_named_are_in_the_repository():
     assert missing == []
 
 
+def test_pages_that_recipes_link_to_exist():
+    pages = [match[1] for _, _, match in found(r":doc:`(?:[^`<]*<)?/([\w/-]+)")]
+    assert len(pages) > 10
+    assert [page for page in pages if not (ROOT / f"{page}.md").exists()] == []
+
+
 def test_statements_that_are_cited_exist():
     known = {
         int(n)
