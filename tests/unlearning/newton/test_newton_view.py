@@ -7,7 +7,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from networks import blobs, full_batch
 from noises import measured, noise_of, share_noise
@@ -162,6 +162,9 @@ def test_the_correction_reads_no_rows_but_the_owners(run):
     kind=st.sampled_from(["samples", "fixed", "peer", "class"]),
     rounds=st.sampled_from([1, 40]),
 )
+@example(  # no peer holds class 0
+    seed=457, classes=3, l2=0.3, weighting="size", kind="class", rounds=1
+)
 def test_the_vouched_distance_is_never_below_the_true_one(
     seed, classes, l2, weighting, kind, rounds
 ):
@@ -173,7 +176,7 @@ def test_the_vouched_distance_is_never_below_the_true_one(
         "samples": ForgetRequest.samples(peer=1, indices=[0, 2]),
         "fixed": ForgetRequest.samples(peer=1, indices=[0, 2], normalization="fixed"),
         "peer": ForgetRequest.whole_peer(2),
-        "class": ForgetRequest.class_(0),
+        "class": ForgetRequest.class_(int(data.store.labels[data.rows(1)].min())),
     }[kind].resolve(data)
     correction = correct_from_owner_data_only(run, request)
     target = exact_minimizer(run, data.without(request), gradient_norm=1e-12).theta
