@@ -301,9 +301,8 @@ def test_one_step_of_cgu_leaves_the_gradient_computed_elsewhere(nodes, left, bou
     lengths = (
         torch.linalg.matrix_norm(new.rows, 2) * one.norm() * (new.rows @ one).norm()
     )
-    assert float(lengths) * max(1, new.max_row_norm) / 4 == pytest.approx(
-        bound, rel=1e-3
-    )
+    longest_row = float(new.rows.norm(dim=1).max())
+    assert float(lengths) * max(1, longest_row) / 4 == pytest.approx(bound, rel=1e-3)
     assert done.outcome.certificate is None
 
 

@@ -13,7 +13,6 @@ fresh B: two models with the same B reveal their difference.
 """
 
 from dataclasses import dataclass
-from functools import cached_property
 
 import numpy as np
 import torch
@@ -91,11 +90,6 @@ class OneVsRestObjective:
             penalty=penalty * int(nodes.sum()),
             noise=noise,
         )
-
-    @cached_property
-    def max_row_norm(self) -> float:
-        """The largest norm of a row."""
-        return float(torch.linalg.vector_norm(self.rows, dim=1).max())
 
     def gradient(self, weights: Tensor) -> Tensor:
         """Return the gradient of F, shape ``(d, C)``."""
