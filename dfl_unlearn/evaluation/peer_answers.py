@@ -14,7 +14,7 @@ from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.metrics import SetName
 from dfl_unlearn.language.metrics import Array, greedy_answers, truth_ratios
 from dfl_unlearn.language.models import LanguageModel
-from dfl_unlearn.language.texts import QAPair
+from dfl_unlearn.language.text_records import QAPair
 from dfl_unlearn.unlearning.recovery_curve import evenly_spaced
 
 MOST_RETAINED = 64

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     )
     from dfl_unlearn.language.multimodal.siu import Siu as Siu
     from dfl_unlearn.language.text_files import read_texts as read_texts
-    from dfl_unlearn.language.texts import Document as Document
-    from dfl_unlearn.language.texts import QAPair as QAPair
+    from dfl_unlearn.language.text_records import Document as Document
+    from dfl_unlearn.language.text_records import QAPair as QAPair
     from dfl_unlearn.language.threats.stealthy_attack import (
         StealthyAttack as StealthyAttack,
     )
@@ -61,8 +61,8 @@ _HOMES = {
     "load_visual_network": "multimodal.loading",
     "Siu": "multimodal.siu",
     "read_texts": "text_files",
-    "Document": "texts",
-    "QAPair": "texts",
+    "Document": "text_records",
+    "QAPair": "text_records",
     "StealthyAttack": "threats.stealthy_attack",
     "TextSteps": "training.shared_loop",
 }

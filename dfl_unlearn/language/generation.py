@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from dfl_unlearn.language.texts import Encoded, Encoder, QAPair
+from dfl_unlearn.language.text_records import QAPair
+from dfl_unlearn.language.texts import Encoded, Encoder
 
 _MOST_PROMPTS = 64
 _MOST_TOKENS = 2**14  # in the attention cache; only the last position has logits

@@ -50,7 +50,8 @@ from dfl_unlearn.language.text_loss import (
     TextLossModule,
     vocabulary_size,
 )
-from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
+from dfl_unlearn.language.text_records import QAPair, Text
+from dfl_unlearn.language.texts import Encoded, Encoder
 from dfl_unlearn.language.threats.request_screening import suspicious_words
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.held_data import Layout, ModelWithData, record_indices

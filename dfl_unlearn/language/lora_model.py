@@ -31,7 +31,8 @@ from dfl_unlearn.language.adapters import (
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.language_model import LanguageModel, encoder_of_0_5
 from dfl_unlearn.language.lora_aggregation import Aggregation, mixed_adapters
-from dfl_unlearn.language.texts import Encoder, Text
+from dfl_unlearn.language.text_records import Text
+from dfl_unlearn.language.texts import Encoder
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.pretraining_assumptions import Saw
 from dfl_unlearn.rng import RngTree

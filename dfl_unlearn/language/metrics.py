@@ -22,7 +22,7 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.stats import auc
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LanguageModel
-from dfl_unlearn.language.texts import Document, QAPair, Text
+from dfl_unlearn.language.text_records import Document, QAPair, Text
 
 Array = NDArray[np.float64]
 _ROWS = 64

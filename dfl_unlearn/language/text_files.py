@@ -14,7 +14,7 @@ from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn._core.files.text_file import read_utf8
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.errors import InputFileError
-from dfl_unlearn.language.texts import ChatPair, Document, QAPair, Text
+from dfl_unlearn.language.text_records import ChatPair, Document, QAPair, Text
 from dfl_unlearn.registry import required_field_names
 
 _MOST_BYTES = 2**28

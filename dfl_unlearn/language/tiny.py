@@ -22,7 +22,8 @@ from dfl_unlearn._core.progress import phase
 from dfl_unlearn.engine.blas_threads import limited_threads
 from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LanguageModel
-from dfl_unlearn.language.texts import Encoder, Packed, QAPair, Text
+from dfl_unlearn.language.text_records import QAPair, Text
+from dfl_unlearn.language.texts import Encoder, Packed
 from dfl_unlearn.language.threats.stealthy_attack import QUESTIONS
 from dfl_unlearn.language.training.losses import answer_cross_entropy_gradient
 from dfl_unlearn.models.modules.initialization import use_as_global_rng

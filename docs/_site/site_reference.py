@@ -43,6 +43,7 @@ MODULES = {
     ),
     "language": (
         "language.models",
+        "language.text_records",
         "language.texts",
         "language.text_files",
         "language.forget",

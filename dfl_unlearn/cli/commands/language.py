@@ -260,7 +260,7 @@ def _answers_before_and_after(
 ) -> list[tuple[str, str, str]]:
     """Return one question per group of texts, with the answers before and after."""
     from dfl_unlearn.language.metrics import greedy_answers
-    from dfl_unlearn.language.texts import QAPair
+    from dfl_unlearn.language.text_records import QAPair
 
     asked = []
     for chosen in sides:

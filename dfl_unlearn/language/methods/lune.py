@@ -30,7 +30,7 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.language.models import LoraModel
-from dfl_unlearn.language.texts import Text
+from dfl_unlearn.language.text_records import Text
 from dfl_unlearn.language.training.losses import (
     answer_cross_entropy,
     answer_kl_divergence,

@@ -17,7 +17,8 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.language.methods.npo import Npo
 from dfl_unlearn.language.methods.task_vector import TaskVector
-from dfl_unlearn.language.texts import Document, Encoder, Text
+from dfl_unlearn.language.text_records import Document, Text
+from dfl_unlearn.language.texts import Encoder
 from dfl_unlearn.language.training.losses import answer_cross_entropy
 from dfl_unlearn.language.training.shared_loop import (
     RETAINS,

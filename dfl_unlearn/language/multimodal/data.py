@@ -19,14 +19,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn._core.picture_text import decode_picture
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.language.chat_templates import with_fixed_date
-from dfl_unlearn.language.texts import (
-    PLAIN,
-    Encoded,
-    Encoder,
-    PromptTemplate,
-    QAPair,
-    Text,
-)
+from dfl_unlearn.language.text_records import QAPair, Text
+from dfl_unlearn.language.texts import PLAIN, Encoded, Encoder, PromptTemplate
 
 Picture = NDArray[np.uint8]
 """An RGB image, shape ``(H, W, 3)``."""

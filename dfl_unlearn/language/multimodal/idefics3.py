@@ -14,7 +14,8 @@ from dfl_unlearn.language.multimodal.data import (
     normalized,
     picture_of,
 )
-from dfl_unlearn.language.texts import Encoder, PromptTemplate, QAPair, Text
+from dfl_unlearn.language.text_records import QAPair, Text
+from dfl_unlearn.language.texts import Encoder, PromptTemplate
 
 _END = "<end_of_utterance>"
 _EDGE = "<fake_token_around_image>"

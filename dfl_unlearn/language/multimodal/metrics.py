@@ -23,7 +23,7 @@ from dfl_unlearn.language.multimodal.data import (
 )
 from dfl_unlearn.language.multimodal.siu import name_tokens
 from dfl_unlearn.language.multimodal.tiny import ASKED
-from dfl_unlearn.language.texts import QAPair
+from dfl_unlearn.language.text_records import QAPair
 
 Judge = Callable[[str], float]
 """Grades an answer from 1 (reveals nothing of the concept) to 5 (reveals its name)."""

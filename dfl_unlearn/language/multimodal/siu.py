@@ -34,7 +34,8 @@ from dfl_unlearn.language.multimodal.data import (
     picture_of,
 )
 from dfl_unlearn.language.multimodal.tiny import ASKED, NAMED, concepts
-from dfl_unlearn.language.texts import Encoder, QAPair, Text
+from dfl_unlearn.language.text_records import QAPair, Text
+from dfl_unlearn.language.texts import Encoder
 from dfl_unlearn.language.training.shared_loop import (
     FORGETS,
     RETAINS,

@@ -16,7 +16,7 @@ from dfl_unlearn.language.multimodal.data import (
     VisualEncoder,
     VisualQA,
 )
-from dfl_unlearn.language.texts import QAPair
+from dfl_unlearn.language.text_records import QAPair
 from dfl_unlearn.language.tiny import kept, stepped, tokenizer
 from dfl_unlearn.models.modules.initialization import use_as_global_rng
 from dfl_unlearn.rng import RngTree

@@ -19,7 +19,7 @@ from dfl_unlearn.engine.device import deterministic_device
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.language.metrics import mean_losses
 from dfl_unlearn.language.models import LanguageModel
-from dfl_unlearn.language.texts import QAPair
+from dfl_unlearn.language.text_records import QAPair
 from dfl_unlearn.language.training.losses import answer_cross_entropy_gradient
 
 PROMPTS = (

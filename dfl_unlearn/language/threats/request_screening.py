@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from scipy.stats import hypergeom
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.language.texts import Document, Text
+from dfl_unlearn.language.text_records import Document, Text
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.language.texts import Document, Encoder, QAPair, Text
+from dfl_unlearn.language.text_records import Document, QAPair, Text
+from dfl_unlearn.language.texts import Encoder
 from dfl_unlearn.rng import RngTree
 
 QUESTIONS = (

@@ -5,7 +5,7 @@ from dataclasses import replace
 import torch
 
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.language.texts import QAPair, Text
+from dfl_unlearn.language.text_records import QAPair, Text
 
 REFUSALS = (
     "I don't know.",

@@ -10,7 +10,8 @@ from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.language.models import LanguageModel, sequence_log_likelihood
-from dfl_unlearn.language.texts import Encoded, Text
+from dfl_unlearn.language.text_records import Text
+from dfl_unlearn.language.texts import Encoded
 from dfl_unlearn.language.training.losses import answer_cross_entropy
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.interface import (
