@@ -1,12 +1,12 @@
-"""The influence that the README's protocols leave on MNIST, and the cost of measuring.
+"""The influence that our protocols leave on MNIST, and the cost of measuring it.
 
     DFL_UNLEARN_DATA=... python benchmarks/remaining_influence.py
     python benchmarks/remaining_influence.py --data digits --peers 8 --seeds 0
 
 The setting is the README's: 32 non-IID peers on a 4-regular graph hold all images, and
-one of them forgets those with a backdoor. ``fine-tune`` is added as a baseline. The
-cost is the CPU time of both metrics for all protocols, divided by that of one
-``simulate`` and one ``unlearn`` per protocol.
+one of them forgets those with a backdoor. Some baselines are measured too. The cost is
+the CPU time of both metrics for all protocols, divided by that of one ``simulate`` and
+one ``unlearn`` per protocol.
 """
 
 import argparse
@@ -25,9 +25,10 @@ sys.path.append(str(Path(__file__).parents[1] / "experiments"))
 from benchmark_replicates import Scenario, scores, warm_up
 
 EXACT = ("retrain", "fast-retrain", "short-retrain")
+INEXACT = ("newton-fisher", "one-shot-newton", "rr-du")  # our other protocols
 PROTOCOLS = {
-    "logistic": (*EXACT, "newton-fisher", "negated-update", "fine-tune"),
-    "mlp": (*EXACT, "rr-du", "dual-optim", "fine-tune"),
+    "logistic": (*EXACT, *INEXACT, "negated-update", "fine-tune"),
+    "mlp": (*EXACT, *INEXACT, "dual-optim", "fine-tune"),
 }
 RATE_FACTORS = {"logistic": 2.0, "mlp": 4.0}  # as unlearning_benchmark.py tuned them
 
