@@ -157,6 +157,9 @@ def test_the_effect_of_a_regression_is_the_mean_absolute_difference():
 @pytest.mark.parametrize("setting", settings.SETTINGS)
 def test_every_exact_protocol_leaves_nothing(setting):
     run, exact = settings.trained(setting), set()
+    names = TWIN_METRICS
+    if setting == "image generator":  # it predicts no labels
+        names = ("remaining-influence", PARAMETER_DISTANCE)
     claiming = [
         each
         for each in requests()
@@ -171,12 +174,16 @@ def test_every_exact_protocol_leaves_nothing(setting):
             except DflUnlearnError:
                 continue
             if claims_exactness(outcome.certificate):
-                table = evaluate(outcome, TWIN_METRICS)
+                table = evaluate(outcome, names)
                 assert at_peers(table, PARAMETER_DISTANCE, "before").any(), each
-                assert not at_peers(table, TWIN_METRICS).any(), each
+                assert not at_peers(table, names).any(), each
                 assert not table.refutations
                 exact.add(each.family)
     assert "retrain" in exact
+    if names != TWIN_METRICS:
+        retrained = unlearn(run, ForgetRequest.class_(1), "retrain")
+        with pytest.raises(DflUnlearnError, match="needs predictions of the labels"):
+            evaluate(retrained, "remaining-effect")
     if setting == "ridge":
         assert {"one-shot-newton", "fast-retrain"} <= exact
     if setting.startswith("table") and run.config.private is None:
