@@ -30,6 +30,9 @@ def command(monkeypatch, capsys):
     """Run the command; return its exit code and each case's verdict."""
     monkeypatch.syspath_prepend(BENCHMARKS)
     monkeypatch.setattr(sys, "argv", ["device.py", "--check"])
+    # The script removes this variable. Unless it is restored, the workers of later
+    # tests get other BLAS kernels than this process.
+    monkeypatch.delenv("OPENBLAS_CORETYPE", raising=False)
 
     def run(gpu):
         with gpu.as_gpu(monkeypatch), pytest.raises(SystemExit) as end:

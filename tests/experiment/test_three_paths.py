@@ -132,12 +132,18 @@ def test_all_paths_give_the_same_numbers_guarantees_and_kinds_of_note(
         (block,) = study.blocks
         found = {row.method: facts(row) for row in block.rows if row.runs}
         assert found.keys() | {"retrained"} == expected.keys()
+        noted = sorted(note.kind for note in study.notes)
         if training == "private":
             # The reference of a study shares the noise of training. That of compare is
             # the result of retrain, which has its own noise and may be published.
             assert expected["retrained"][0] != found.pop("retrained")[0]
+            # Lost accuracy is judged against the reference, so its count can differ.
+            assert set(noted) == set(kinds)
+            for kind in set(kinds) - {"lost-accuracy"}:
+                assert noted.count(kind) == kinds.count(kind)
+        else:
+            assert noted == kinds
         assert found == {method: expected[method] for method in found}
-        assert sorted(note.kind for note in study.notes) == kinds
     frame = compared.to_frame()["test-accuracy"].drop("retrained")
     for study in studies:
         by_method = study.to_frame().set_index("method")["test-accuracy"]
