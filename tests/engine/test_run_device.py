@@ -26,6 +26,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.run_device import on_run_device
 from dfl_unlearn.evaluation.metrics import metrics, relearn_time
+from dfl_unlearn.evaluation.refutation import TWIN_METRICS
 from dfl_unlearn.models.curvature import natural_gradient_refit
 from dfl_unlearn.models.curvature.block_fisher import BlockFisher
 from dfl_unlearn.models.curvature.kfac import KfacFisher
@@ -146,7 +147,7 @@ def own_loss(outputs, labels):
 @pytest.mark.parametrize(
     ("loss", "names"),
     [
-        ("cross-entropy", sorted({*metrics.names()} - {*LIRA, *TRACED})),
+        ("cross-entropy", sorted({*metrics.names()} - {*LIRA, *TRACED, *TWIN_METRICS})),
         (own_loss, ["mia-loss-auc"]),
         pytest.param("cross-entropy", LIRA, marks=pytest.mark.slow),
     ],
@@ -159,6 +160,24 @@ def test_metrics_run_on_the_gpu_and_equal_the_cpus(monkeypatch, loss, names):
         rows = evaluate(moved, [], optional=names).rows
     expected = evaluate(outcome, [], optional=names).rows
     assert len({row["metric"] for row in rows}) > len(names) / 2
+    np.testing.assert_allclose(
+        [row["value"] for row in rows], [row["value"] for row in expected], atol=1e-8
+    )
+
+
+def test_the_twin_trains_on_the_gpu_and_leaves_the_cpus_influence(monkeypatch):
+    """A twin repeats training bitwise, so the run must come from the same device."""
+
+    def unlearned(config):
+        run = simulate("ring", DATA, network(), config)
+        return unlearn(run, REQUEST, FineTune(rounds=1))
+
+    expected = evaluate(unlearned(CPU), TWIN_METRICS).rows
+    with Counting().as_gpu(monkeypatch) as gpu:
+        outcome = unlearned(GPU)
+        with gpu.doing_the_work():
+            rows = evaluate(outcome, TWIN_METRICS).rows
+    assert {row["metric"] for row in rows} == set(TWIN_METRICS)
     np.testing.assert_allclose(
         [row["value"] for row in rows], [row["value"] for row in expected], atol=1e-8
     )

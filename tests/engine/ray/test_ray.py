@@ -10,6 +10,7 @@ import psutil
 import pytest
 import torch
 from networks import blobs, needs_a_compiler
+from ray_jobs import After
 
 import dfl_unlearn as dfl
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
@@ -162,38 +163,19 @@ def test_a_changing_network_is_followed_whenever_the_state_is_looked_at(
     assert on_ray(config, 2).digest == here.digest
 
 
-class Killer:
-    """Kills one worker, as the system would, after some rounds."""
-
-    def __init__(self, rounds):
-        self.rounds = set(rounds)
-        self.killed = []
-
-    def on_round(self, info):
-        if info.round in self.rounds:
-            workers = [
-                p
-                for p in psutil.Process().children(recursive=True)
-                if "".join(p.cmdline()[:1]).startswith("ray::Worker")
-            ]
-            victim = workers[info.round % len(workers)]
-            os.kill(victim.pid, signal.SIGKILL)
-            self.killed.append(victim.pid)
-
-
 @pytest.mark.ray
 def test_a_killed_worker_changes_no_bit(shared_ray):
     here = simulate(TOPOLOGY, DATA, "logistic", MOMENTUM)
-    killer = Killer([3])
+    # The next run takes over the workers of this one.
+    victim = on_ray(MOMENTUM, 2).info["execution"]["workers"][1]["pid"]
     there = simulate(
         TOPOLOGY,
         DATA,
         "logistic",
         MOMENTUM,
         execution=ExecutionConfig(engine="ray", workers=2, checkpoint_every=2),
-        callbacks=(killer,),
+        callbacks=(After(3, lambda: os.kill(victim, signal.SIGKILL)),),
     )
-    assert len(killer.killed) == 1
     assert there.info["execution"]["rebuilt"] == 1
     assert there.digest == here.digest
 
