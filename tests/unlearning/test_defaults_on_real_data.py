@@ -8,6 +8,7 @@ import pytest
 from torch import nn
 
 from dfl_unlearn import (
+    FastRetrain,
     ForgetRequest,
     LocalSteps,
     PeerData,
@@ -72,7 +73,11 @@ SETTINGS = {  # data, model, request and training
         {"config": SimulationConfig(rounds=20, local=EPOCHS)},
     ),
 }
-LOSSES = {("constant learning rate", "newton-fisher"), ("one class each", "at-peer")}
+LOSSES = {
+    ("constant learning rate", "newton-fisher"),
+    ("one class each", "at-peer"),
+    ("Parkinson's, MLP", "fast-retrain"),  # the long ring leaves it only 20 steps
+}
 """The cells that lose accuracy; all others must keep it."""
 
 
@@ -112,3 +117,13 @@ def test_a_default_is_not_worse_than_retraining_in_silence(setting, protocol):
     assert worse == ((setting, protocol) in LOSSES)
     if worse:
         assert sum("lost accuracy" in note for note in outcome.notes) == 1
+
+
+def test_the_token_beats_retraining_where_the_shortest_plan_does_not():
+    run, retrained = trained_and_retrained("Parkinson's, MLP")
+    summed = unlearn(run, PEER, "fast-retrain")
+    token = unlearn(run, PEER, FastRetrain(solver="token"))
+    scores = [score(run, each.state.params) for each in (summed, retrained, token)]
+    assert scores[0] < scores[1] < scores[2]
+    assert retrained.cost.simulated_seconds < summed.cost.simulated_seconds
+    assert summed.cost.simulated_seconds < token.cost.simulated_seconds
