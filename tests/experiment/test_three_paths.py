@@ -69,6 +69,14 @@ REQUESTS = {
     ),
     "class": (dfl.ForgetRequest.class_(7), 'kind = "class"\nclass_id = 7'),
 }
+JUDGED_AGAINST_THE_REFERENCE = {
+    "lost-accuracy",
+    "unconverged",
+    "uninformative",
+    "weak-forgetting",
+    "weak-forgetting-at-owner",
+}
+"""Kinds of note that can differ if the references do; elsewhere they must agree."""
 
 
 @dataclass(frozen=True)
@@ -137,13 +145,13 @@ def test_all_paths_give_the_same_numbers_guarantees_and_kinds_of_note(
             # The reference of a study shares the noise of training. That of compare is
             # the result of retrain, which has its own noise and may be published.
             assert expected["retrained"][0] != found.pop("retrained")[0]
-            # Lost accuracy is judged against the reference, so its count can differ.
-            assert set(noted) == set(kinds)
-            for kind in set(kinds) - {"lost-accuracy"}:
+            for kind in {*kinds, *noted} - JUDGED_AGAINST_THE_REFERENCE:
                 assert noted.count(kind) == kinds.count(kind)
         else:
             assert noted == kinds
         assert found == {method: expected[method] for method in found}
+    benchmarked, swept = (sorted(note.kind for note in s.notes) for s in studies)
+    assert benchmarked == swept
     frame = compared.to_frame()["test-accuracy"].drop("retrained")
     for study in studies:
         by_method = study.to_frame().set_index("method")["test-accuracy"]
