@@ -70,8 +70,13 @@ def test_a_seeded_part_of_the_sequences(setting, tmp_path):
     alone = [each for each in requests() if each.plain] + draws.sample(claiming, 15)
     longer = sequences(checker, [*SETTINGS].index(setting), alone)
     longer = [sequence for sequence in longer if sequence[0] in claiming]
-    for sequence in draws.sample(longer, min(len(longer), 60)):
+    drawn = draws.sample(longer, min(len(longer), 60))
+    for sequence in drawn:
         checker.check(sequence)
+    # With an unreached peer, most certificates are pending and claim nothing.
+    for sequence in longer:
+        if checker.counts["claims"] <= 20 and sequence not in drawn:
+            checker.check(sequence)
     assert checker.faults == []
     assert checker.counts["claims"] > 20
 
