@@ -88,9 +88,12 @@ def trained_and_retrained(setting):
     return run, unlearn(run, request, "retrain")
 
 
-def score(run, params):
-    """Return the models' mean accuracy, or their negative mean squared error."""
-    test = run.data.test
+def score(run, data, params):
+    """Return the models' mean accuracy, or their negative mean squared error.
+
+    Retraining standardizes a table anew, so ``data`` must belong to ``params``.
+    """
+    test = data.test
     outputs = run.model.predict_all(params, test.inputs)
     if run.data.num_classes:
         return float((outputs.argmax(-1) == test.labels).double().mean())
@@ -106,14 +109,16 @@ def test_a_default_is_not_worse_than_retraining_in_silence(setting, protocol):
     outcome = unlearn(run, SETTINGS[setting][2], protocol)
     peers = [3] if protocol == "at-peer" else np.arange(run.data.n)
 
-    def best(params):
+    def best(result):
         """Count a network with the average of its models, if that is better."""
-        return max(score(run, params[peers]), score(run, params[peers].mean(0)[None]))
+        params = result.state.params[peers]
+        average = params.mean(0)[None]
+        return max(score(run, result.data, params), score(run, result.data, average))
 
-    anchor = min(best(run.state.params), best(retrained.state.params))
+    anchor = min(best(run), best(retrained))
     points = max(0.03, 10 / len(run.data.test))
     margin = points if run.data.num_classes else 0.1 * abs(anchor)
-    worse = score(run, outcome.state.params[peers]) < anchor - margin
+    worse = score(run, outcome.data, outcome.state.params[peers]) < anchor - margin
     assert worse == ((setting, protocol) in LOSSES)
     if worse:
         assert sum("lost accuracy" in note for note in outcome.notes) == 1
@@ -123,7 +128,8 @@ def test_the_token_beats_retraining_where_the_shortest_plan_does_not():
     run, retrained = trained_and_retrained("Parkinson's, MLP")
     summed = unlearn(run, PEER, "fast-retrain")
     token = unlearn(run, PEER, FastRetrain(solver="token"))
-    scores = [score(run, each.state.params) for each in (summed, retrained, token)]
+    outcomes = summed, retrained, token
+    scores = [score(run, each.data, each.state.params) for each in outcomes]
     assert scores[0] < scores[1] < scores[2]
     assert retrained.cost.simulated_seconds < summed.cost.simulated_seconds
     assert summed.cost.simulated_seconds < token.cost.simulated_seconds
