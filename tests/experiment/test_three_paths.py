@@ -144,6 +144,7 @@ def test_all_paths_give_the_same_numbers_guarantees_and_kinds_of_note(
         if training == "private":
             # The reference of a study shares the noise of training. That of compare is
             # the result of retrain, which has its own noise and may be published.
+            # That noise depends on the ledger's last bits, and so on the processor.
             assert expected["retrained"][0] != found.pop("retrained")[0]
             for kind in {*kinds, *noted} - JUDGED_AGAINST_THE_REFERENCE:
                 assert noted.count(kind) == kinds.count(kind)
