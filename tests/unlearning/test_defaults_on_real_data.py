@@ -91,7 +91,8 @@ def trained_and_retrained(setting):
 def score(run, data, params):
     """Return the models' mean accuracy, or their negative mean squared error.
 
-    Retraining standardizes a table anew, so ``data`` must belong to ``params``.
+    Retraining recomputes the means and standard deviations of a table. ``data`` must
+    therefore have the same scale as the data that ``params`` were trained on.
     """
     test = data.test
     outputs = run.model.predict_all(params, test.inputs)
