@@ -17,7 +17,7 @@ from dfl_unlearn._core.bfloat16 import Precision
 from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.engine.failures.byzantine import MessageAttack
-from dfl_unlearn.engine.failures.plan import FaultPlan
+from dfl_unlearn.engine.failures.plan import FaultPlan, as_fault_plan
 from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.learning_rate_tables import (
@@ -284,6 +284,10 @@ class LocalSteps:
 class SimulationConfig:
     """All settings besides topology, data and model that affect a run's results.
 
+    A configuration replaces the default training entirely: unless it says otherwise,
+    peers take one step of plain SGD in each of 100 rounds. To change one setting and
+    keep the rest, give it as a keyword of ``simulate``, ``benchmark`` or ``tune``.
+
     Attributes:
         rounds: Number of gossip rounds T.
         seed: Seed of all random streams of the run.
@@ -300,7 +304,8 @@ class SimulationConfig:
             only for one step of SGD.
         schedule: Time-varying topology; None uses the fixed topology. A function of the
             round is converted by ``ListedNetworks.of(function, rounds)``.
-        faults: Simulated network faults and Byzantine peers; none by default.
+        faults: Simulated network faults and Byzantine peers; none by default. One
+            fault, or a list of them, is converted to a ``FaultPlan``.
         record: Quantities to record during training.
         common_init: Whether all peers start from the same parameters.
         dtype: Floating-point type of training.
@@ -433,7 +438,7 @@ class SimulationConfig:
         validate.one_of(
             ("uniform", "size", "updates"), peer_weighting=self.peer_weighting
         )
-        validate.of_type(FaultPlan, faults=self.faults)
+        object.__setattr__(self, "faults", as_fault_plan(self.faults))
         validate.of_type(RecordPlan, record=self.record)
         validate.of_type(bool, common_init=self.common_init)
         validate.of_type(bool, legacy_aggregation=self.legacy_aggregation)

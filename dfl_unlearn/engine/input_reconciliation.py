@@ -46,11 +46,15 @@ def topology_after_request(
     """Return the topology after a request; unchanged unless the requester leaves."""
     if not request.leaves:
         return topology
-    if config.faults.unreliable or config.schedule is not None:
-        why = "faults" if config.faults.unreliable else "a schedule"
+    causes = []
+    if config.faults.unreliable:
+        causes.append("faults")
+    if config.schedule is not None:
+        causes.append("a schedule")
+    if causes:
         raise UnsupportedRequestError(
-            "departure: must be 'relay' for a time-varying topology, got 'leave' "
-            f"with {why}; use departure='relay', or train on a fixed topology"
+            f"departure: must be 'relay' for a run with {' and '.join(causes)}, got "
+            f"'leave'; use departure='relay', or train without {' or '.join(causes)}"
         )
     return without_peer(topology, request.numbered(topology).requester)
 

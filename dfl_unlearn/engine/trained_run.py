@@ -64,6 +64,7 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.rounds.evaluation_and_run_digest import (
+    DeferredHistory,
     History,
     local_test_scores,
 )
@@ -924,14 +925,10 @@ def summarize_run(run: TrainedRun) -> dict[str, str]:
         facts["model"] += f", {len(run.model.replaced)} batch normalizations replaced"
     if part := describe_scored_test_samples(run):
         facts["training"] += f", {part}"
+    if remedy := _remedy_if_still_improving(run):
+        trend = "improving" if run.score in ("mse", "loss") else "rising"
+        facts["training"] += f"; still {trend}, so {remedy}"
     if (privacy := run.privacy) is not None:
-        from dfl_unlearn.engine.training.convergence_warnings import was_still_improving
-
-        if was_still_improving(run):
-            facts["training"] += (
-                "; still rising, so try more rounds of "
-                "converging(data, model, trainer=...)"
-            )
         facts["privacy"] = (
             f"each {'retained ' * bool(run.carried_out)}sample: {privacy}"
         )
@@ -1013,6 +1010,22 @@ def _format_model(run: TrainedRun) -> str:
         return f"{words}, user-supplied initial weights"
     drawn = run.history is not None and not run.imported
     return f"{words}, random initial weights" if drawn else words
+
+
+def _remedy_if_still_improving(run: TrainedRun) -> str:
+    """Return what to do if the test score rose until the end of training, or ""."""
+    from dfl_unlearn.engine.training.convergence_warnings import was_still_improving
+    from dfl_unlearn.engine.training.defaults import has_default_steps
+
+    # Reading a deferred curve would repeat the training, and early stopping ends every
+    # run at the top of a rise.
+    if isinstance(run.history, DeferredHistory) or run.config.patience is not None:
+        return ""
+    if not was_still_improving(run):
+        return ""
+    if has_default_steps(run.config, run.data, run.model):
+        return "try more rounds"
+    return "try more rounds, or the default training (keywords in place of a config)"
 
 
 def _format_score(run: TrainedRun) -> str:

@@ -25,15 +25,14 @@ from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.data.extractors.random_features import RIDGE_L2
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.partition import partitions
-from dfl_unlearn.engine.config import trainers
+from dfl_unlearn.data.peer_data import PeerData
+from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, trainers
 from dfl_unlearn.engine.failures.plan import FaultModel, fault_models
-from dfl_unlearn.engine.input_reconciliation import (
-    bind_topology_schedule,
-    owner_refusal,
-)
+from dfl_unlearn.engine.input_reconciliation import owner_refusal
 from dfl_unlearn.engine.trainers.interface import Trainer
 from dfl_unlearn.engine.trainers.least_squares import with_least_squares_trainer
 from dfl_unlearn.engine.training.defaults import converging, default_training
+from dfl_unlearn.engine.training.setting_keywords import LOCAL_KEYWORDS, given_settings
 from dfl_unlearn.errors import (
     ConfigError,
     DflUnlearnError,
@@ -58,11 +57,12 @@ from dfl_unlearn.experiment.schema import (
     Section,
     TopologySection,
 )
+from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.ridge import extractor_defaults
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.generators import topologies
-from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.topology.load_and_save import graph_names
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.unlearning.algorithm_release import VERSION_0_6, active_release
@@ -83,6 +83,8 @@ _HEADS = ("head", "ridge-head")
 _FORMS = {ForgetRequest: RequestForm}
 FORMAT = 1
 """Format version of a run folder's ``config.json`` and ``config.toml``."""
+BY_KEYWORDS = "keywords"
+"""The value of ``training.converge`` whose table holds keywords of ``converging``."""
 
 
 def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experiment:
@@ -156,7 +158,7 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     seed, references = table.get("seed", 0), take_references(table)
     data, training = table["data"], table["training"]
     if isinstance(data, dict):
-        table["data"] = {"partition": {}, **data}
+        table["data"] = {"partition": {}, **_with_partition_table(data)}
     if isinstance(training, dict):
         table["training"] = {"seed": seed, **training}
     topology, graph = table["topology"], None
@@ -250,6 +252,12 @@ def _with_extractor_l2(experiment: Experiment, given: object) -> ModelSection:
     return replace(model, fields={**model.fields, **defaults})
 
 
+def _with_partition_table(data: dict[str, Any]) -> dict[str, Any]:
+    """Return a data section in which a partition's name has become its table."""
+    name = data.get("partition")
+    return {**data, "partition": {"use": name}} if isinstance(name, str) else data
+
+
 def _seeded(request: Any, seed: Any) -> Any:
     """Give the experiment's seed to a request that draws its samples."""
     draws = isinstance(request, dict) and "fraction" in request
@@ -267,6 +275,8 @@ def _expand_converge_setting(table: Mapping[str, Any], where: str) -> dict[str, 
     """Expand ``training.converge`` into settings; explicit keys take precedence."""
     given = dict(table["training"])
     asked = given.pop("converge")
+    if asked == BY_KEYWORDS:
+        return {**table, "training": _resolved_keywords(table, given, where)}
     if not isinstance(asked, bool):
         raise ConfigError(
             f"training.converge: must be true or false, got {validate.safe_repr(asked)}"
@@ -277,20 +287,79 @@ def _expand_converge_setting(table: Mapping[str, Any], where: str) -> dict[str, 
     experiment = read_experiment(
         {**table, "training": {**given, "converge": False}}, where
     )
-    proxy = _small_proxy_dataset(experiment)
-    topology, data, model = build_parts(proxy)
-    if proxy.topology != experiment.topology:
-        topology = build_topology(experiment.topology, None, None)
-    network = bind_topology_schedule(experiment.training, topology).schedule or topology
+    topology, data, model = _parts_for_defaults(experiment)
+    schedule = experiment.training.schedule
     try:
-        config = default_training(network, data, model, rounds=given.get("rounds"))
+        config = default_training(
+            topology, data, model, rounds=given.get("rounds"), schedule=schedule
+        )
     except DflUnlearnError:
         if owner_refusal(data, model):  # only this case fails, when it begins
             return plain
         raise
-    chosen = settings_to_dicts(config, _REGISTRIES.values())
+    chosen = settings_to_dicts(replace(config, schedule=None), _REGISTRIES.values())
     own = given.get("local", {})
-    local = chosen["local"]
+    local = _default_steps(config.local, own)
+    trainer = experiment.training.trainer
+    if experiment.training.private is None and not _accepts(experiment, local | own):
+        accepted = converging(data, model, rounds=config.rounds, trainer=trainer)
+        local = _default_steps(accepted.local, own)
+    kept = {key: chosen[key] for key in ("rounds", "dtype", "evaluate_every")}
+    has_mass = experiment.training.faults.weight_policy == "push_sum"
+    if active_release() > VERSION_0_6 and not has_mass:  # older sweeps keep d-sgd
+        kept["trainer"] = chosen["trainer"]
+    if experiment.training.private is None:  # it needs uniform weights
+        kept["peer_weighting"] = config.peer_weighting
+    elif not _is_one_plain_step(local | own):  # else the file has made them acceptable
+        private = converging(data, model, trainer=trainer)
+        kept, local = {}, {"learning_rate": private.local.learning_rate}
+    return {**table, "training": {**kept, **given, "local": {**local, **own}}}
+
+
+def _resolved_keywords(
+    table: Mapping[str, Any], given: Mapping[str, Any], where: str
+) -> dict[str, Any]:
+    """Return the training table that ``converging`` makes of a table of keywords."""
+    declared = declared_settings(SimulationConfig)
+    declared |= {name: declared_settings(LocalSteps)[name] for name in LOCAL_KEYWORDS}
+    given = given_settings(given)
+    settings = {}
+    for name, value in given.items():
+        settings[name] = parse_dataclass_strict(
+            declared[name].annotation,
+            value,
+            where,
+            registries=_REGISTRIES,
+            path=f"training.{name}",
+        )
+    experiment = read_experiment({**table, "training": {"converge": False}}, where)
+    topology, data, model = _parts_for_defaults(experiment)
+    settings.setdefault("seed", experiment.seed)
+    try:
+        if active_release() > VERSION_0_6:
+            config = default_training(topology, data, model, **settings)
+        else:  # older sweeps keep d-sgd
+            config = converging(data, model, **settings)
+    except DflUnlearnError:
+        if owner_refusal(data, model):  # only this case fails, when it begins
+            return {k: x for k, x in given.items() if k not in LOCAL_KEYWORDS}
+        raise
+    resolved: dict[str, Any] = settings_to_dicts(config, _REGISTRIES.values())
+    return resolved
+
+
+def _parts_for_defaults(experiment: Experiment) -> tuple[Topology, PeerData, FlatModel]:
+    """Build what the default training depends on, without reading a large dataset."""
+    proxy = _small_proxy_dataset(experiment)
+    topology, data, model = build_parts(proxy)
+    if proxy.topology != experiment.topology:
+        topology = build_topology(experiment.topology, None, None)
+    return topology, data, model
+
+
+def _default_steps(default: LocalSteps, own: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the table of the default steps that apply beside a file's own."""
+    local: dict[str, Any] = settings_to_dicts(default)
     # Defaults chosen for one optimizer or schedule do not apply to another.
     for key, replaced in (
         ("epochs", "steps"),
@@ -300,16 +369,17 @@ def _expand_converge_setting(table: Mapping[str, Any], where: str) -> dict[str, 
     ):
         if key in own:
             local.pop(replaced, None)
-    kept = {key: chosen[key] for key in ("rounds", "dtype", "evaluate_every")}
-    has_mass = experiment.training.faults.weight_policy == "push_sum"
-    if active_release() > VERSION_0_6 and not has_mass:  # older sweeps keep d-sgd
-        kept["trainer"] = chosen["trainer"]
-    if experiment.training.private is None:  # it needs uniform weights
-        kept["peer_weighting"] = config.peer_weighting
-    elif not _is_one_plain_step(local | own):  # else the file has made them acceptable
-        private = converging(data, model, trainer=experiment.training.trainer)
-        kept, local = {}, {"learning_rate": private.local.learning_rate}
-    return {**table, "training": {**kept, **given, "local": {**local, **own}}}
+    return local
+
+
+def _accepts(experiment: Experiment, local: Mapping[str, Any]) -> bool:
+    """Return whether an experiment's trainer accepts a table of local steps."""
+    try:
+        steps = parse_dataclass_strict(LocalSteps, dict(local), "")
+        replace(experiment.training, local=steps)
+    except DflUnlearnError:
+        return False
+    return True
 
 
 def _is_one_plain_step(local: Mapping[str, Any]) -> bool:
@@ -391,6 +461,7 @@ def map_sections(
     if isinstance(topology, dict) and _is_pinned_or_file_graph(topology.get("use")):
         found["topology"] = change("GraphForm", GraphForm, topology)
     if isinstance(data, dict):
+        data = _with_partition_table(data)
         if "partition" in data:
             data = {**data, "partition": changed(partitions, data["partition"])}
         found["data"] = changed(datasets, data)

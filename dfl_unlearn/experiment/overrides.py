@@ -18,7 +18,8 @@ _METHOD_KEYS = ("method", "counterpart", "base")
 def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
     """Set the entry at ``keys`` in nested tables, in place; lists are indexed from 0.
 
-    Missing tables along the path are created, and a method's name becomes its table.
+    Missing tables along the path are created, and the name of a method or a partition
+    becomes its table.
 
     Raises:
         ConfigError: If a key leads into a scalar, or an index is out of range.
@@ -55,7 +56,9 @@ def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
             )
         if not last:
             inner = at.setdefault(index, {}) if isinstance(at, dict) else at[index]
-            if index in _METHOD_KEYS and isinstance(inner, str) and inner in methods:
+            is_method = index in _METHOD_KEYS and isinstance(inner, str)
+            is_partition = index == "partition" and isinstance(inner, str)
+            if is_partition or (is_method and inner in methods):
                 at[index] = {"use": inner}
             at = at[index]
         elif index == "use" and at.get("use") not in (None, value):

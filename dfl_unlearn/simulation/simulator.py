@@ -59,6 +59,7 @@ from dfl_unlearn.engine.training.loop import (
     train,
 )
 from dfl_unlearn.engine.training.memory_estimate import retraining_memory
+from dfl_unlearn.engine.training.setting_keywords import given_settings
 from dfl_unlearn.errors import InvalidArgumentError, TopologyError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
@@ -92,6 +93,7 @@ def simulate(
     folder: str | Path | None = None,
     rounds: int | None = None,
     seed: int | None = None,
+    **settings: Any,
 ) -> TrainedRun:
     """Simulate decentralized training: peers take local steps and gossip.
 
@@ -104,30 +106,34 @@ def simulate(
         model: A ``FlatModel``, a registered name (built for the data's shape) or a
             PyTorch module, whose loss is inferred from the labels; see
             ``models.as_model.as_model``.
-        config: All settings that affect results. None selects rounds and learning rates
-            that converge for this kind of model; see ``converging``.
+        config: All settings that affect results, in place of the default training,
+            whose rounds and learning rates converge for this kind of model.
         execution: Settings that affect only speed and display.
         callbacks: Called after each round; see ``engine.callbacks``.
         folder: A new or empty folder to store the run in, or None. A stored run that is
             interrupted at any round can be continued with ``resume``.
         rounds: Number of gossip rounds; only without ``config``.
         seed: Seed of all randomness, 0 by default; only without ``config``.
+        **settings: Changes to the default training; only without ``config``. These are
+            the fields of ``SimulationConfig``, such as ``faults`` or ``trainer``, and
+            ``learning_rate``, ``batch_size`` and ``optimizer``; see ``converging``.
 
     Returns:
         The trained run. Equal arguments give bitwise identical results.
 
     Raises:
         TopologyError: If the topology and the data have different numbers of peers.
-        InvalidArgumentError: If a schedule has a different number of peers, or
-            ``rounds`` or ``seed`` is passed together with ``config``.
+        InvalidArgumentError: If a schedule has a different number of peers, or a
+            setting is passed together with ``config``.
         UnsupportedModelError: If a GNN was made for another partition of its graph.
         NumericalError: If training diverges; the message names the peer and round.
         ResourceError: If the run would not fit into memory.
 
     Example:
-        >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
+        >>> from dfl_unlearn import MessageLoss, PeerData, simulate
         >>> data = PeerData.load("gaussian-classes", peers=4, seed=0)
-        >>> run = simulate("ring", data, "logistic", SimulationConfig(rounds=5))
+        >>> loss = MessageLoss(p=0.1)
+        >>> run = simulate("ring", data, "logistic", rounds=5, faults=loss)
         >>> tuple(run.state.params.shape)
         (4, 33)
     """
@@ -144,20 +150,14 @@ def simulate(
         execution = execution()
     if config is not None:
         validate.of_type(SimulationConfig, config=config)
-        for name, value in (("rounds", rounds), ("seed", seed)):
-            if value is not None:
-                raise InvalidArgumentError(
-                    f"{name}: must not be passed together with a config, got "
-                    f"{validate.safe_repr(value)}; set it in "
-                    f"SimulationConfig({name}=...)"
-                )
+    settings = given_settings({"rounds": rounds, "seed": seed, **settings}, config)
     validate.of_type(ExecutionConfig, execution=execution)
     if isinstance(topology, str) and topology == "single" and data.n > 1:
         data = data.pooled()
         model = model.pooled() if isinstance(model, ModelOnGraph) else model
     inputs, stored = (topology, data, model, config, execution), folder is not None
     with showing_progress(execution.progress), phase("training"):
-        plan = plan_training(*inputs, stored=stored, rounds=rounds, seed=seed)
+        plan = plan_training(*inputs, stored=stored, **settings)
         check_owners(plan.data, plan.model)
         return run_training(plan, callbacks, folder)
 
@@ -315,13 +315,13 @@ def plan_training(
     execution: ExecutionConfig,
     *,
     stored: bool = True,
-    rounds: int | None = None,
-    seed: int | None = None,
+    **settings: Any,
 ) -> TrainingPlan:
     """Return the validated plan for ``run_training``, before anything is written.
 
     ``stored`` tells whether the run gets a folder, which takes memory too. Resuming
-    plans again, so only the callers that begin a run add ``check_owners``.
+    plans again, so only the callers that begin a run add ``check_owners``. The
+    ``settings`` change the default training, which applies without a ``config``.
 
     Raises:
         TopologyError: If the topology and the data have different numbers of peers.
@@ -332,8 +332,7 @@ def plan_training(
     data = float_labels_to_classes(model, data)
     model = as_model(model, data)
     if config is None:
-        seed = 0 if seed is None else seed
-        config = default_training(topology, data, model, rounds=rounds, seed=seed)
+        config = default_training(topology, data, model, **given_settings(settings))
     topology = with_equal_rows(topology, config.dtype)
     config = bind_topology_schedule(closed_form_if_ridge_head(config, model), topology)
     if topology.n != data.n:

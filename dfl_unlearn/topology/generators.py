@@ -53,22 +53,8 @@ def torus(n: int, *, rows: int | None = None) -> nx.Graph:
         InvalidArgumentError: If ``n`` is not such a product; suggests nearby values.
     """
     n = _check_peer_count(n, at_least=1)
-    height = _squarest_grid_rows(n) if rows is None else rows
-    if height is None:
-        near = [m for m in range(max(9, n - 12), n + 13) if _squarest_grid_rows(m)]
-        near = sorted(sorted(near, key=lambda m: abs(m - n))[:3])
-        raise InvalidArgumentError(
-            f"n: must be rows x columns, both at least 3, got {n}; nearby values are "
-            f"{', '.join(map(str, near))}"
-        )
-    validate.integer(rows=height, at_least=3)
-    if n % height or n // height < 3:
-        fit = [r for r in range(3, n // 3 + 1) if n % r == 0]
-        raise InvalidArgumentError(
-            f"rows: must divide n={n} into at least 3 columns, got {height}; "
-            f"use one of {', '.join(map(str, fit)) or 'another n'}"
-        )
-    width = n // height
+    width = _grid_columns(n, rows, shortest=3)
+    height = n // width
     return _graph_from_edges(
         n,
         (
@@ -78,6 +64,27 @@ def torus(n: int, *, rows: int | None = None) -> nx.Graph:
             for other in (r * width + (c + 1) % width, (r + 1) % height * width + c)
         ),
     )
+
+
+@topologies.register("grid")
+def grid(n: int, *, rows: int | None = None) -> nx.Graph:
+    """Arrange the peers on a grid that does not wrap around; up to four neighbours.
+
+    Args:
+        n: Number of peers, rows x columns with both at least 2.
+        rows: Number of rows; None takes the most square grid.
+
+    Returns:
+        The graph; peer ``r * columns + c`` is in row r and column c.
+
+    Raises:
+        InvalidArgumentError: If ``n`` is not such a product; suggests nearby values.
+    """
+    n = _check_peer_count(n, at_least=1)
+    width = _grid_columns(n, rows, shortest=2)
+    across = [(i, i + 1) for i in range(n) if (i + 1) % width]
+    down = [(i, i + width) for i in range(n - width)]
+    return _graph_from_edges(n, across + down)
 
 
 @topologies.register("star")
@@ -147,6 +154,7 @@ def erdos_renyi(n: int, *, p: float | None = None, seed: int = 0) -> nx.Graph:
     )
 
 
+@topologies.register("expander")
 @topologies.register("random-regular")
 def random_regular(n: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
     """Give every peer the same number of random neighbours: sparse and fast-mixing.
@@ -374,9 +382,30 @@ def _graph_from_edges(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
     return graph
 
 
-def _squarest_grid_rows(n: int) -> int | None:
-    """Return the largest divisor of n up to sqrt(n), or None if it is below 3."""
-    fit = [r for r in range(3, math.isqrt(n) + 1) if n % r == 0]
+def _grid_columns(n: int, rows: int | None, *, shortest: int) -> int:
+    """Return the columns of a grid of n peers, whose sides are at least so long."""
+    height = _squarest_grid_rows(n, shortest) if rows is None else rows
+    if height is None:
+        sizes = range(max(shortest**2, n - 12), n + 13)
+        near = [m for m in sizes if _squarest_grid_rows(m, shortest)]
+        near = sorted(sorted(near, key=lambda m: abs(m - n))[:3])
+        raise InvalidArgumentError(
+            f"n: must be rows x columns, both at least {shortest}, got {n}; nearby "
+            f"values are {', '.join(map(str, near))}"
+        )
+    validate.integer(rows=height, at_least=shortest)
+    if n % height or n // height < shortest:
+        fit = [r for r in range(shortest, n // shortest + 1) if n % r == 0]
+        raise InvalidArgumentError(
+            f"rows: must divide n={n} into at least {shortest} columns, got {height}; "
+            f"use one of {', '.join(map(str, fit)) or 'another n'}"
+        )
+    return n // height
+
+
+def _squarest_grid_rows(n: int, shortest: int) -> int | None:
+    """Return the largest divisor of n from ``shortest`` to sqrt(n), or None."""
+    fit = [r for r in range(shortest, math.isqrt(n) + 1) if n % r == 0]
     return fit[-1] if fit else None
 
 

@@ -108,7 +108,11 @@ def load_topology(
     path = Path(name_or_path)
     if isinstance(name_or_path, str) and not path.suffix and path.name == name_or_path:
         found = _bundled_files().get(name_or_path)
-        if found is None:
+        # The preset of a built-in family must not configure a user's of that name.
+        is_users = name_or_path in topologies and not topologies.is_built_in(
+            name_or_path
+        )
+        if found is None or (is_users and found.suffix == ".toml"):
             return _load_family(name_or_path, mixing, parameters)
         path = found
     if path.suffix.lower() == ".toml":

@@ -64,7 +64,7 @@ def write(tmp_path):
 
 def test_every_family_but_the_single_peer_and_the_server_has_a_preset():
     shipped = {n for n in topologies if topologies.get(n).__module__.startswith("dfl")}
-    aliases = {"small-world", "scale-free"}
+    aliases = {"small-world", "scale-free", "expander"}
     assert set(preset_names()) == shipped - {"single", "server"} - aliases
 
 

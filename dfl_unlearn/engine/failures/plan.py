@@ -10,7 +10,7 @@ engine, number of workers and protocol.
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from dfl_unlearn._core import validate
 from dfl_unlearn.engine.failures.byzantine import (
@@ -34,7 +34,7 @@ from dfl_unlearn.engine.failures.fault_models import (
     Straggler,
     fault_models,
 )
-from dfl_unlearn.errors import InvalidArgumentError, UnknownPeerError
+from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, UnknownPeerError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -58,6 +58,7 @@ __all__ = [
     "SignFlip",
     "Straggler",
     "WeightPolicy",
+    "as_fault_plan",
     "fault_models",
 ]
 
@@ -364,3 +365,19 @@ class FaultPlan:
     @property
     def _scheduled_churn(self) -> tuple[ScheduledChurn, ...]:
         return tuple(m for m in self.models if isinstance(m, ScheduledChurn))
+
+
+def as_fault_plan(faults: object) -> FaultPlan:
+    """Return a plan as it is, or the plan of one fault, of several, or of None."""
+    if isinstance(faults, FaultPlan):
+        return faults
+    if faults is None:
+        return FaultPlan()
+    models: Any = faults if isinstance(faults, list | tuple) else [faults]
+    for model in models:
+        if isinstance(model, type) or not isinstance(model, FaultModel):
+            raise InvalidTypeError(
+                "faults: must be a fault, a list of faults or a FaultPlan, got "
+                f"{validate.safe_repr(faults)}; e.g. MessageLoss(p=0.1)"
+            )
+    return FaultPlan(models=tuple(models))

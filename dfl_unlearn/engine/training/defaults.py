@@ -8,7 +8,10 @@ uses the test samples that its scale came from.
 """
 
 import math
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import nn
@@ -18,17 +21,24 @@ from dfl_unlearn._core.run_size_limits import MAX_ROUNDS
 from dfl_unlearn.data.norm_bounds import squared_norm_bound
 from dfl_unlearn.data.peer_data import PeerData
 from dfl_unlearn.data.preprocessing_assumptions import largest_second_moment
-from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.input_reconciliation import float_labels_to_classes
+from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, trainers
+from dfl_unlearn.engine.failures.plan import FaultPlan, as_fault_plan
+from dfl_unlearn.engine.input_reconciliation import (
+    bind_topology_schedule,
+    float_labels_to_classes,
+)
+from dfl_unlearn.engine.rounds.optimizer_options import normalize_optimizer_name
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.interface import Trainer
 from dfl_unlearn.engine.trainers.least_squares import closed_form_if_ridge_head
 from dfl_unlearn.engine.trainers.push_sum import PushSum
+from dfl_unlearn.engine.training.setting_keywords import LOCAL_KEYWORDS, given_settings
+from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.ridge import RidgeHead
-from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.graph import Topology
 
 FALL = ((0.4, 0.5), (0.55, 0.25), (0.7, 0.1), (0.85, 0.03))
 """Fraction of the rounds -> learning rate factor.
@@ -43,6 +53,11 @@ MOST_STEPS = 10
 
 _BATCH = 32
 _PRIVATE_RATE = 0.5
+_ADAM_RATE = 0.005
+_ADAPTIVE_RATES = {"adadelta": 1.0, "adagrad": 0.1}
+"""The adaptive optimizers whose rates have another scale than Adam's."""
+_UNSCALED_SGD_RATE = 0.01
+"""The rate of plain SGD for the neural networks that get Adam by default."""
 
 
 def converging(
@@ -51,9 +66,10 @@ def converging(
     *,
     rounds: int | None = None,
     seed: int = 0,
-    trainer: Trainer | None = None,
+    trainer: Trainer | str | None = None,
+    **settings: Any,
 ) -> SimulationConfig:
-    """Return the default configuration of ``simulate`` for this data and model.
+    """Return the default configuration of ``simulate``, with the given changes.
 
     Linear models use plain SGD with a learning rate set by the bound on the inputs.
     Neural networks use momentum if they classify inputs bounded by about 1, and Adam
@@ -72,39 +88,119 @@ def converging(
     standardized table, the rate also depends on the test samples that gave the table
     its scale.
 
+    ``simulate``, ``benchmark`` and ``tune`` resolve their keywords here. A keyword
+    replaces one setting and keeps the others, with three exceptions:
+
+    * ``rounds`` also places the stages of the decay and the evaluations, and sets the
+      number of local steps.
+    * Another ``optimizer`` gets a rate that suits it, unless ``learning_rate`` or
+      ``local`` is given. ``sgd``, ``asgd`` and ``nesterov`` keep the length of the
+      default steps; where the default is Adam, that length is 0.01. ``adadelta`` has
+      the rate 1, ``adagrad`` 0.1, and all others 0.005.
+    * A ``trainer`` that rejects the default steps gets plain SGD with steps of that
+      length, and if necessary one step per round, as gradient tracking does. With
+      ``PushSum``, senders keep the weight of lost messages.
+
     Args:
         data: The peers' local datasets; their training samples are not read.
         model: The model, as ``simulate`` takes it.
         rounds: Number of gossip rounds; by default 1,000 for linear models and 300 for
             neural networks.
         seed: Seed of all randomness in the run.
-        trainer: Another trainer than the default. A private one gets one plain step per
-            round at a constant rate, and by default 100 rounds. The rate of a private
-            classifier is 0.5, divided by ``clip_norm`` if that exceeds 1.
+        trainer: Another trainer than the default, or its name. A private one gets one
+            plain step per round at a constant rate, and by default 100 rounds. The rate
+            of a private classifier is 0.5, divided by ``clip_norm`` if that exceeds 1.
+        **settings: Other fields of ``SimulationConfig``, and the ``learning_rate``,
+            ``batch_size`` and ``optimizer`` of its local steps. None keeps the default,
+            except that ``batch_size=None`` is the full batch.
 
     Returns:
-        The configuration; modify it with ``dataclasses.replace``.
+        The configuration.
+
+    Raises:
+        InvalidTypeError: If a keyword is no setting.
+        InvalidArgumentError: If a value is invalid, or the trainer rejects it.
 
     Example:
         >>> from dfl_unlearn import PeerData, converging
-        >>> converging(PeerData.load("digits", peers=8), "logistic").local.learning_rate
-        0.5
+        >>> data = PeerData.load("digits", peers=8)
+        >>> local = converging(data, "logistic", batch_size=8).local
+        >>> local.learning_rate, local.batch_size
+        (0.5, 8)
     """
     validate.of_type(PeerData, data=data)
+    changes = given_settings(settings)
     data = float_labels_to_classes(model, data)
     model = as_model(model, data)
-    if trainer is not None:
-        plain = SimulationConfig(trainer=trainer, seed=seed)
-        if plain.private is None:
-            return replace(
-                converging(data, model, rounds=rounds, seed=seed), trainer=trainer
-            )
-        # Clipping bounds a step by the rate times clip_norm, whatever the inputs.
-        rate = _PRIVATE_RATE if data.num_classes else plain.local.learning_rate
-        local = LocalSteps(learning_rate=rate / max(1.0, plain.private.clip_norm))
-        return replace(
-            plain, local=local, rounds=plain.rounds if rounds is None else rounds
+    if isinstance(trainer, str):
+        trainer = trainers.build(trainer)
+    if hasattr(trainer, "calibrate_noise") or getattr(trainer, "private", None):
+        default = _private_defaults(data, trainer, rounds, seed)
+    else:
+        default = _model_defaults(data, model, rounds, seed)
+    changes["trainer"] = default.trainer if trainer is None else trainer
+    changes["faults"] = _faults_for(changes["trainer"], changes.get("faults"))
+    own = {name: changes.pop(name) for name in LOCAL_KEYWORDS if name in changes}
+    if "local" in changes:
+        local = changes.pop("local")
+        validate.of_type(LocalSteps, local=local)
+        own.setdefault("learning_rate", local.learning_rate)
+        return replace(default, local=_changed_steps(local, own), **changes)
+    *preferred, simplest = _simpler_steps(default.local)
+    for local in preferred:
+        with suppress(InvalidArgumentError):  # an unrelated error is raised again below
+            return replace(default, local=_changed_steps(local, own), **changes)
+    return replace(default, local=_changed_steps(simplest, own), **changes)
+
+
+def default_training(
+    topology: Topology, data: PeerData, model: FlatModel, **settings: Any
+) -> SimulationConfig:
+    """Return the settings of ``converging``, with a trainer that suits the network."""
+    config = converging(data, model, **settings)
+    network = bind_topology_schedule(config, topology).schedule or topology
+    is_chosen = settings.get("trainer") is not None or config.trainer != DSgd()
+    has_mass = config.faults and config.faults.weight_policy == "push_sum"
+    # Rows that do not sum to 1 scale the models, which push-sum divides out.
+    if network.stochastic == "column" and not is_chosen and not has_mass:
+        faults = _faults_for(PushSum(), config.faults)
+        return replace(config, trainer=PushSum(), faults=faults)
+    return config
+
+
+def has_default_steps(
+    config: SimulationConfig, data: PeerData, model: FlatModel
+) -> bool:
+    """Return whether ``converging`` gives these local steps, maybe by keywords."""
+    keywords = {name: getattr(config.local, name) for name in LOCAL_KEYWORDS}
+    if config.local == LocalSteps():  # a config that has left them unset
+        keywords = {}
+    with suppress(DflUnlearnError):
+        default = converging(
+            data, model, rounds=config.rounds, trainer=config.trainer, **keywords
         )
+        return default.local == config.local
+    return False
+
+
+def _private_defaults(
+    data: PeerData, trainer: Any, rounds: int | None, seed: int
+) -> SimulationConfig:
+    """Return the settings of DP-SGD: one plain step per round, at a constant rate."""
+    plain = SimulationConfig(trainer=trainer, seed=seed)
+    assert plain.private is not None
+    # Clipping bounds a step by the rate times clip_norm, whatever the inputs.
+    rate = _PRIVATE_RATE if data.num_classes else plain.local.learning_rate
+    local = LocalSteps(learning_rate=rate / max(1.0, plain.private.clip_norm))
+    return replace(
+        plain, local=local, rounds=plain.rounds if rounds is None else rounds
+    )
+
+
+def _model_defaults(
+    data: PeerData, model: FlatModel, rounds: int | None, seed: int
+) -> SimulationConfig:
+    """Return the settings for a model and the default trainer."""
     if isinstance(model, RidgeHead):  # local steps are used only after a request
         local = LocalSteps(
             steps=STEPS, learning_rate=_default_optimizer(data, model, 1)[1]
@@ -145,20 +241,53 @@ def converging(
     )
 
 
-def default_training(
-    network: TopologySchedule,
-    data: PeerData,
-    model: FlatModel,
-    *,
-    rounds: int | None = None,
-    seed: int = 0,
-) -> SimulationConfig:
-    """Return the settings that ``config=None`` and ``converge = true`` stand for."""
-    config = converging(data, model, rounds=rounds, seed=seed)
-    # Rows that do not sum to 1 scale the models, which push-sum divides out.
-    if network.stochastic == "column" and config.trainer == DSgd():
-        return replace(config, trainer=PushSum())
-    return config
+def _simpler_steps(local: LocalSteps) -> Iterator[LocalSteps]:
+    """Yield the default steps, and then those for trainers that accept less."""
+    yield local
+    rate = _plain_sgd_rate(local)
+    plain = replace(local, optimizer="sgd", momentum=0.0, learning_rate=rate)
+    yield plain
+    yield replace(plain, steps=1)
+
+
+def _plain_sgd_rate(local: LocalSteps) -> float:
+    """Return the rate at which SGD without momentum takes steps of the same length."""
+    if local.optimizer != "sgd":
+        return _UNSCALED_SGD_RATE
+    if not local.momentum:
+        return local.learning_rate
+    # Momentum m sums a steady gradient to 1 / (1 - m) times its length.
+    return float(f"{local.learning_rate / (1 - local.momentum):.12g}")
+
+
+def _changed_steps(local: LocalSteps, changes: Mapping[str, Any]) -> LocalSteps:
+    """Apply the keywords of the local steps; another optimizer gets its own rate."""
+    optimizer = normalize_optimizer_name(changes.get("optimizer", local.optimizer))
+    if optimizer == local.optimizer:
+        return replace(local, **changes)
+    if optimizer in ("sgd", "asgd"):
+        rate = _plain_sgd_rate(local)
+    elif optimizer == "nesterov":  # its momentum is 0.9
+        rate = _plain_sgd_rate(local) / 10
+    else:
+        rate = _ADAPTIVE_RATES.get(str(optimizer), _ADAM_RATE)
+    suited = {"learning_rate": rate, "momentum": 0.0, "optimizer_options": {}}
+    return replace(local, **{**suited, **changes})
+
+
+def _faults_for(trainer: object, faults: object) -> FaultPlan:
+    """Return a plan of faults; with push-sum, lost messages must not lose mass."""
+    plan = as_fault_plan(faults)
+    is_unset = plan.weight_policy == FaultPlan().weight_policy
+    is_supported = plan.delay is None and not plan.crashes
+    if (
+        isinstance(trainer, PushSum)
+        and plan.loses_messages
+        and is_unset
+        and is_supported
+    ):
+        return replace(plan, weight_policy="push_sum")
+    return plan
 
 
 def input_warnings(
@@ -200,7 +329,7 @@ def _default_optimizer(
     if not model.convex:
         tokens = data.store.inputs.dtype == torch.int64
         small = square <= 2 * width and not tokens
-        return ("sgd", 0.05, 0.9) if classifies and small else ("adam", 0.005, 0.0)
+        return ("sgd", 0.05, 0.9) if classifies and small else ("adam", _ADAM_RATE, 0.0)
     bias = len(model.segments) > 1
     if not classifies:
         curvature = 2 * (square + bias)

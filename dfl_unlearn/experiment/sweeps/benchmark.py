@@ -16,6 +16,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.input_reconciliation import owner_refusal
+from dfl_unlearn.engine.training.setting_keywords import given_settings
 from dfl_unlearn.errors import InvalidArgumentError, ProtocolCrashError
 from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.experiment import (
@@ -26,7 +27,12 @@ from dfl_unlearn.experiment.config_files import lacks_size, peers_in_table
 from dfl_unlearn.experiment.in_memory_inputs import OBJECT, holding, object_key
 from dfl_unlearn.experiment.protocol_arguments import USUAL, register_protocols
 from dfl_unlearn.experiment.sweeps.axes import check_case_count
-from dfl_unlearn.experiment.sweeps.listed_values import is_list, listed, named_values
+from dfl_unlearn.experiment.sweeps.listed_values import (
+    Named,
+    is_list,
+    listed,
+    named_values,
+)
 from dfl_unlearn.experiment.sweeps.objects_to_config import ObjectTables
 from dfl_unlearn.experiment.sweeps.plan import Sweep
 from dfl_unlearn.experiment.sweeps.plan_file import (
@@ -34,6 +40,11 @@ from dfl_unlearn.experiment.sweeps.plan_file import (
     with_folder_version_defaults,
 )
 from dfl_unlearn.experiment.sweeps.run import run_sweep
+from dfl_unlearn.experiment.sweeps.training_axes import (
+    ONE_SEED,
+    seeds_of,
+    training_axes,
+)
 from dfl_unlearn.experiment.sweeps.workers_argument import suggesting_jobs
 from dfl_unlearn.models.graph_interface import ModelOnGraph
 from dfl_unlearn.models.image_generator import ImageGenerator
@@ -70,7 +81,6 @@ _PEERS = 8
 _NAMED_REQUESTS = ("each-peer", "poisoned")
 
 Training = SimulationConfig | Mapping[str, Any] | None
-Named = list[tuple[str, Any]]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -152,8 +162,8 @@ def benchmark(
     request: Any = None,
     protocols: Any = USUAL,
     metrics: Any = (),
-    seeds: Iterable[int] | int = (0,),
-    rounds: int | None = None,
+    seeds: Iterable[int] | int = ONE_SEED,
+    rounds: int | Iterable[int] | Mapping[str, int] | None = None,
     config: Training | Iterable[Training] = None,
     peers: int | Iterable[int] | Mapping[str, int] | None = None,
     folder: str | Path | None = None,
@@ -164,6 +174,7 @@ def benchmark(
     ray_allow_remote: bool = False,
     noise_floor: bool = False,
     influence: InfluenceMode | None = None,
+    **settings: Any,
 ) -> BenchmarkResult:
     """Compare unlearning protocols over settings and seeds, in one table.
 
@@ -210,9 +221,9 @@ def benchmark(
             under its name in lower case, e.g. ``my-protocol``.
         metrics: Metrics to show in addition to the standard ones.
         seeds: Seeds of the replicates.
-        rounds: Number of gossip rounds; only without ``config``.
-        config: The training settings, whose seed is replaced, or a list of them. None
-            selects them as ``simulate`` does.
+        rounds: Number of gossip rounds, or a list of them; only without ``config``.
+        config: All settings of training, whose seed is replaced, or a list of them.
+            None selects the default training, as ``simulate`` does.
         peers: Number of peers of a topology given by name, or a list of sizes; by
             default that of the data or of the other graphs, or else 8.
         folder: Keeps the cases, so that a repeated call resumes, and computes only what
@@ -228,6 +239,10 @@ def benchmark(
             the reference. A module keeps its initial weights, unless ``start="fresh"``.
         influence: The mode of ``front-time`` and the other metrics of influence. None
             is ``exact`` if every case has closed forms, else ``leave_out``.
+        **settings: Changes to the default training, as ``simulate`` takes them; only
+            without ``config``. A list of values, or a dictionary that names them, is an
+            axis, in which None is the default. Faults that occur together are therefore
+            one ``FaultPlan`` or an inner list, and several ``local_layers`` a tuple.
 
     Returns:
         The table.
@@ -248,7 +263,8 @@ def benchmark(
     """
     validate.of_type(bool, noise_floor=noise_floor)
     named = list(metrics) if is_list(metrics) else [metrics]
-    seeds = listed("seeds", seeds)
+    seeds = listed("seeds", seeds_of(seeds, settings))
+    settings = given_settings({"rounds": rounds, **settings}, config)
     if request is None:
         _check_needs_no_request(protocols, named, noise_floor)
     if noise_floor:
@@ -257,7 +273,7 @@ def benchmark(
     given = topology, data, model, request, protocols, config, peers
     release = active_release() if folder is None else algorithms_of_sweep(Path(folder))
     with algorithms_of(release):  # names stand for that release's settings
-        points, rest = benchmark_points(tables, given, named, rounds, len(seeds))
+        points, rest = benchmark_points(tables, given, named, settings, len(seeds))
     if request is not None:
         standard = _standard_metrics(folder, tables.objects.values())
         rest["evaluation"]["optional"] = standard
@@ -296,35 +312,34 @@ def benchmark_points(
     tables: ObjectTables,
     lists: Sequence[Any],
     metrics: Sequence[Any],
-    rounds: int | None,
+    settings: Mapping[str, Any],
     replicates: int,
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Convert the ``lists`` of ``benchmark``: its first five, ``config`` and ``peers``.
+
+    ``settings`` are the keywords that change the default training.
 
     Returns:
         All their combinations, and the tables that these share.
     """
     topology, data, model, request, protocols, config, peers = lists
-    trainings = named_values("config", config)
+    training, varied = training_axes(tables, config, settings)
     given = {
         "topology": named_values("topology", topology),
         "data": named_values("data", data),
         "model": named_values("model", model),
-        "training": [(name, _training(one, rounds)) for name, one in trainings],
     }
+    axes = {axis: _tables(tables, axis, values) for axis, values in given.items()}
+    axes |= varied
     if request is not None:
         requests = named_values("request", request)
-        given[REQUEST] = [(name, _request(one)) for name, one in requests]
-        given[PROTOCOL] = _protocols(protocols)
-    axes = {axis: _tables(tables, axis, values) for axis, values in given.items()}
-    for _, training in axes["training"]:
-        training.pop("seed", None)
+        requests = [(name, _request(one)) for name, one in requests]
+        axes[REQUEST] = _tables(tables, REQUEST, requests)
+        axes[PROTOCOL] = _tables(tables, PROTOCOL, _protocols(protocols))
     rest = {
-        "training": axes["training"][0][1],
+        "training": training,
         "evaluation": {"metrics": tables.convert(["evaluation", "metrics"], metrics)},
     }
-    if len(axes["training"]) == 1:
-        del axes["training"]
     if is_list(peers) or isinstance(peers, Mapping):
         sizes, peers = named_values("peers", peers), None
         axes["topology"] = _in_each_size(axes["topology"], sizes)
@@ -427,21 +442,6 @@ def _request(given: Any) -> ForgetRequest | Mapping[str, Any]:
     if isinstance(given, Mapping):
         return given
     return as_request_list([given] if is_list(given) else given)[0]
-
-
-def _training(config: object, rounds: int | None) -> object:
-    if config is None:
-        if rounds is None:
-            return {"converge": True}
-        validate.integer(rounds=rounds, at_least=1)
-        return {"converge": True, "rounds": rounds}
-    validate.of_type((SimulationConfig, dict), config=config)
-    if rounds is not None:
-        raise InvalidArgumentError(
-            "rounds: must not be passed together with a config, got "
-            f"{validate.safe_repr(rounds)}; set it in SimulationConfig(rounds=...)"
-        )
-    return config
 
 
 def _in_each_size(graphs: Named, sizes: Named) -> Named:

@@ -9,9 +9,14 @@ from typing import Any
 import networkx as nx
 from torch import nn
 
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peer_data import PeerData
-from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
+from dfl_unlearn.engine.failures.plan import FaultPlan
+from dfl_unlearn.engine.messages.compute_and_link_speeds import NetworkClock
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.training.setting_keywords import KEYWORDS
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 from dfl_unlearn.experiment.schema import (
     DataSection,
@@ -22,6 +27,9 @@ from dfl_unlearn.experiment.schema import (
 from dfl_unlearn.experiment.sweeps.axes import MAX_CASES
 from dfl_unlearn.topology.graph import Topology
 
+Named = list[tuple[str, Any]]
+"""Values with their names, which are "" unless given."""
+
 _ITERABLE_VALUES = str | bytes | Mapping | nx.Graph | nn.Module
 _WHOLE_VALUES = Topology | nx.Graph | PeerData | SimulationConfig | ForgetRequest
 _TABLES: Mapping[str, Any] = {
@@ -29,6 +37,11 @@ _TABLES: Mapping[str, Any] = {
     "data": DataSection,
     "config": SimulationConfig,
     "request": RequestForm,
+    "local": LocalSteps,
+    "faults": FaultPlan,
+    "record": RecordPlan,
+    "privacy_budget": PrivacyBudget,
+    "clock": NetworkClock,
 }
 
 
@@ -55,9 +68,9 @@ def listed(
     return sorted(values, key=str) if is_unordered else values
 
 
-def named_values(argument: str, given: Any) -> list[tuple[str, Any]]:
-    """Return an argument's values with their names, which are "" unless given."""
-    found: list[tuple[str, Any]] = []
+def named_values(argument: str, given: Any) -> Named:
+    """Return an argument's values with their names."""
+    found: Named = []
     for one in listed(argument, given):
         if isinstance(one, Mapping) and _names_values(argument, one):
             found += [(str(name), value) for name, value in one.items()]
@@ -71,7 +84,10 @@ def _names_values(argument: str, given: Mapping[Any, Any]) -> bool:
     if not given or isinstance(given.get("use"), str):
         return False
     values = given.values()
-    if argument == "peers" or any(isinstance(x, _WHOLE_VALUES) for x in values):
+    takes_table = argument in (*_TABLES, "trainer", "schedule")
+    if argument == "peers" or (argument in KEYWORDS and not takes_table):
+        return True
+    if any(isinstance(x, _WHOLE_VALUES) for x in values):
         return True
     keys = {each.name for each in fields(_TABLES.get(argument, Section))}
     # A number is the value of a setting, even if its key is misspelt.

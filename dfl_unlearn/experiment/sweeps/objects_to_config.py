@@ -85,6 +85,8 @@ class ObjectTables:
             return {str(k): self.convert((*keys, str(k)), v) for k, v in value.items()}
         if len(keys) == 1 and keys[0] in SECTIONS:
             return self._section(keys[0], value, name)
+        if tuple(keys) == ("data", "partition") and isinstance(value, str):
+            return {"use": value}
         if isinstance(value, list | tuple):
             return [self.convert((*keys, str(k)), v) for k, v in enumerate(value)]
         if tuple(keys[:2]) == ("evaluation", "metrics") and callable(value):

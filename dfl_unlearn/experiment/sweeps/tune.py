@@ -17,6 +17,7 @@ from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.data.validation_split import with_validation_as_test
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.input_reconciliation import owner_refusal
+from dfl_unlearn.engine.training.setting_keywords import given_settings
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.evaluation.metrics import Direction, direction_of, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registered
@@ -48,6 +49,7 @@ from dfl_unlearn.experiment.sweeps.search_design import (
     search_space_of,
     space_names,
 )
+from dfl_unlearn.experiment.sweeps.training_axes import ONE_SEED, seeds_of
 from dfl_unlearn.experiment.sweeps.tune_result import TuneResult
 from dfl_unlearn.experiment.sweeps.tune_trials import (
     COST_FIELDS,
@@ -93,7 +95,7 @@ def tune(
     objective: Any = "gap",
     direction: Direction | None = None,
     metrics: Any = (),
-    seeds: Iterable[int] | int = (0,),
+    seeds: Iterable[int] | int = ONE_SEED,
     rounds: int | None = None,
     config: SimulationConfig | Mapping[str, Any] | None = None,
     peers: int | None = None,
@@ -103,6 +105,7 @@ def tune(
     progress: bool = True,
     ray_address: str | None = None,
     ray_allow_remote: bool = False,
+    **settings: Any,
 ) -> TuneResult:
     """Choose each protocol's hyperparameters with the same number of trials.
 
@@ -151,7 +154,7 @@ def tune(
             closest to the ``retrained`` model's. None takes the metric's own.
         metrics: Further metrics for ``to_frame``.
         seeds: Seeds of the trials. Use others for the final benchmark.
-        rounds: As in ``benchmark``.
+        rounds: Number of gossip rounds; only without ``config``.
         config: As in ``benchmark``.
         peers: As in ``benchmark``.
         folder: Keeps a sweep per seed, so that a repeated call resumes. Each
@@ -161,6 +164,7 @@ def tune(
         progress: As in ``benchmark``.
         ray_address: As in ``benchmark``.
         ray_allow_remote: As in ``benchmark``.
+        **settings: As in ``benchmark``, but with one value each.
 
     Returns:
         The trials, and in ``best`` the chosen protocols.
@@ -184,7 +188,8 @@ def tune(
     _check_budget(max_cost)
     tables = ObjectTables({})
     named = [objective, *(metrics if is_list(metrics) else [metrics])]
-    seeds = listed("seeds", seeds)
+    seeds = listed("seeds", seeds_of(seeds, settings))
+    settings = given_settings({"rounds": rounds, **settings}, config)
     if request is None:
         raise InvalidArgumentError(
             "request: must be given, got None; pass e.g. ForgetRequest.whole_peer(0)"
@@ -194,7 +199,8 @@ def tune(
     release = _release_of(folder)
     lists = topology, data, model, request, protocols, config, peers
     with algorithms_of(release):  # names stand for that release's settings
-        points, rest = benchmark_points(tables, lists, named, rounds, len(seeds))
+        points, rest = benchmark_points(tables, lists, named, settings, len(seeds))
+    _check_one_training(points[0], settings)
     measured = rest["evaluation"]["metrics"] = [
         *dict.fromkeys(rest["evaluation"]["metrics"])
     ]
@@ -209,10 +215,8 @@ def tune(
     firsts = {repr(point[PROTOCOL]): point for point in points}.values()
     chosen = [_untuned(protocol_from_table(p[PROTOCOL], "protocols")) for p in firsts]
     _check_names(space, chosen)
-    settings = [point for point in points if point[PROTOCOL] == points[0][PROTOCOL]]
-    splits = [
-        _Split.of(settings, rest, given, seed, any_owners) for seed in given.seeds
-    ]
+    shared = [point for point in points if point[PROTOCOL] == points[0][PROTOCOL]]
+    splits = [_Split.of(shared, rest, given, seed, any_owners) for seed in given.seeds]
     if measured[0] in _GAPS and not all(split.has_classes for split in splits):
         raise InvalidArgumentError(
             f"objective: must apply to data without classes, got {measured[0]!r}; use "
@@ -363,6 +367,19 @@ class _Split:
         sweep = sweep_of_points(points, rest, self.objects, [self.seed])
         names = {axis: own for axis, own in sweep.names.items() if axis != PROTOCOL}
         return replace(sweep, name="tune", names=names)
+
+
+def _check_one_training(point: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
+    """Reject an axis of training, since the search spaces are fitted to one."""
+    for keyword, values in settings.items():
+        if f"training.{keyword}" in point:
+            remedy = "call tune once for each"
+            if keyword == "faults":
+                remedy += ", or combine them in FaultPlan(models=(...))"
+            raise InvalidArgumentError(
+                f"{keyword}: must be one value for tune, got "
+                f"{validate.safe_repr(values)}; {remedy}"
+            )
 
 
 def _check_budget(max_cost: MaxCost) -> None:

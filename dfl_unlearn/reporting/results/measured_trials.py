@@ -3,13 +3,11 @@
 import math
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
-from contextlib import suppress
 
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.engine.training.convergence_warnings import is_score_clearly_better
-from dfl_unlearn.engine.training.defaults import converging
-from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.engine.training.defaults import has_default_steps
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED, CaseNote
@@ -117,11 +115,10 @@ def _setting_notes(
 
 def _unconverged_note(run: TrainedRun, sign: str) -> Note:
     remedy = f"train for more than {run.config.rounds:,} rounds"
-    if not _has_default_steps(run):
-        trainer = ", trainer=..." * (run.config.private is not None)
+    if not has_default_steps(run.config, run.data, run.model):
         remedy = (
-            "train for more rounds, with the settings of converging(data, "
-            f"model{trainer}) or, in an experiment, training.converge = true"
+            "train for more rounds, with the default training: give keywords in place "
+            "of a config or, in an experiment, training.converge = true"
         )
     return Note.advising(
         UNCONVERGED,
@@ -129,17 +126,6 @@ def _unconverged_note(run: TrainedRun, sign: str) -> Note:
         "Any improvement here comes from further training, not from unlearning; "
         f"{remedy}.",
     )
-
-
-def _has_default_steps(run: TrainedRun) -> bool:
-    """Return whether a run's local steps are those that ``converging`` chooses."""
-    config = run.config
-    with suppress(DflUnlearnError):
-        default = converging(
-            run.data, run.model, rounds=config.rounds, trainer=config.trainer
-        )
-        return default.local == config.local
-    return False
 
 
 def _describe_beating_baselines(run: TrainedRun, rivals: Mapping[str, Worlds]) -> str:
