@@ -72,6 +72,7 @@ class RequestOptions(TypedDict, total=False):
     adaptive: bool
     reason: str
     request_id: str
+    round: int | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,6 +114,10 @@ class ForgetRequest:
         selection: ``given``, or the constructor (``records``, ``poisoned``,
             ``each_peer``) of a request whose owners are yet to be looked up.
         any_owner: Whether ``resolve`` is to look up the owners of a graph request.
+        round: The round of training after which the request arrives, from 1; None is
+            the last. An earlier one asks what would have happened: the run is trained
+            again up to it, the protocol is applied, and the remaining rounds follow on
+            the retain set. Such an outcome cannot be continued or committed.
         by_index: Whether its numbers are known to be indices, and not names.
 
     Example:
@@ -140,6 +145,7 @@ class ForgetRequest:
     ids: tuple[str, ...] = ()
     test_items: tuple[int, ...] = ()
     any_owner: bool = False
+    round: int | None = None
     by_index: bool = field(default=False, compare=False, metadata={"derived": True})
 
     def __post_init__(self) -> None:
@@ -156,6 +162,9 @@ class ForgetRequest:
         for name in self.coalesced:
             validate.identifier(coalesced=name)
         validate.integer(seed=self.seed, at_least=0)
+        if self.round is not None:
+            validate.integer(round=self.round, at_least=1)
+            object.__setattr__(self, "round", int(self.round))
         validate.of_type(tuple, ids=self.ids, test_items=self.test_items)
         for item in self.test_items:
             validate.integer(test_items=item, at_least=0)
@@ -316,7 +325,8 @@ class ForgetRequest:
             ids: Values of the data's id column (see ``PeerData.from_table``) or of the
                 ``ids`` of ``from_tensors``, compared as text. Without ids they are
                 positions in the source, as in ``PeerData.origin``; never a mask.
-            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``,
+                ``round``.
 
         Returns:
             The request; ``resolve`` looks the records up, and rejects an unknown one.
@@ -349,7 +359,8 @@ class ForgetRequest:
             fraction: Fraction of the peer's samples, drawn when the request is
                 resolved. The count is rounded, and is at least 1.
             seed: Seed for drawing that fraction.
-            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``,
+                ``round``.
 
         Returns:
             The request.
@@ -406,7 +417,8 @@ class ForgetRequest:
             departure: With ``relay`` the peer keeps forwarding other peers' models.
                 With ``leave`` it is removed from the topology, which must stay
                 connected; all peers keep their indices.
-            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``,
+                ``round``.
 
         Returns:
             The request.
@@ -426,7 +438,8 @@ class ForgetRequest:
 
         Args:
             peers: The owners, by index or vertex name.
-            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``,
+                ``round``.
 
         Returns:
             The request; that of ``whole_peer`` if there is one owner.
@@ -460,7 +473,8 @@ class ForgetRequest:
 
         Args:
             departure: As in ``whole_peer``.
-            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``,
+                ``round``.
 
         Returns:
             The request.
@@ -472,7 +486,8 @@ class ForgetRequest:
         """Create a request to forget exactly the samples that carry a backdoor trigger.
 
         Args:
-            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``,
+                ``round``.
 
         Returns:
             The request; ``resolve`` looks the samples up in the data.
@@ -496,7 +511,8 @@ class ForgetRequest:
             peers: The owners, by index or name; None means every peer that holds the
                 class.
             label: The class as it appears in the user's labels, instead of its index.
-            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``,
+                ``round``.
 
         Returns:
             The request.
@@ -541,7 +557,8 @@ class ForgetRequest:
                 with a warning if they are also the names of other nodes.
             features: Forget only the features of ``nodes``: ``"all"``, or the indices
                 of some dimensions.
-            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
+            **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``,
+                ``round``.
 
         Returns:
             A request of kind ``nodes``, ``edges``, ``subgraph`` or ``node_features``.
@@ -623,6 +640,11 @@ class ForgetRequest:
     def leaves(self) -> bool:
         """Whether the owner leaves the network."""
         return self.departure == "leave"
+
+    @property
+    def undated(self) -> "ForgetRequest":
+        """The same request without a ``round``."""
+        return self if self.round is None else replace(self, round=None)
 
     @property
     def about_graph(self) -> bool:
@@ -922,6 +944,19 @@ class ForgetRequest:
             )
         return self
 
+    def require_undated(self, purpose: str) -> "ForgetRequest":
+        """Return the request, for a ``purpose`` that concerns the present models.
+
+        Raises:
+            UnsupportedRequestError: If the request has a round.
+        """
+        if self.round is not None:
+            raise UnsupportedRequestError(
+                f"round: must be left out {purpose}, got {self.round}, which only asks "
+                "what would have happened; repeat the request without it"
+            )
+        return self
+
     def _reject_named_owners(self) -> None:
         """Reject owners given by name, which the data cannot resolve."""
         if self.names:
@@ -1185,6 +1220,7 @@ def _format_request_call(request: ForgetRequest) -> str:
 
 _OPTIONS = {
     "departure": "relay",
+    "round": None,
     "normalization": "local_mean",
     "adaptive": False,
     "reason": "",

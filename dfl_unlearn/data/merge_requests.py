@@ -30,6 +30,7 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
             "requests: must be at least one to be coalesced, got none"
         )
     for one in requests:
+        one.require_undated("to coalesce requests")
         if one.about_graph:
             raise UnsupportedRequestError(
                 f"requests: must be about samples to be coalesced, got {one!r}; name "

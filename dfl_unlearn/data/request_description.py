@@ -21,6 +21,17 @@ def describe_request(
     request: ForgetRequest, labels: Sequence[str], data: PeerData | None = None
 ) -> str:
     """Describe a forget set briefly, e.g. ``all data of peer 3 (bob)``."""
+    return _describe_forget_set(request, labels, data) + describe_arrival(request.round)
+
+
+def describe_arrival(round: int | None) -> str:
+    """Return the words that follow a forget set if its request has a round, else ""."""
+    return "" if round is None else f" after round {round}"
+
+
+def _describe_forget_set(
+    request: ForgetRequest, labels: Sequence[str], data: PeerData | None
+) -> str:
     if request.is_nothing or request.is_held_out:
         return "no training sample" if request.test_items else "nothing"
     if request.selection == "records":

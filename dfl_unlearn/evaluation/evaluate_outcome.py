@@ -45,6 +45,11 @@ from dfl_unlearn.evaluation.tables.metric_table import (
     World,
 )
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE, validate_row
+from dfl_unlearn.evaluation.twin.controls import (
+    control_metrics,
+    protocol_notes,
+    setting_notes,
+)
 from dfl_unlearn.tracing.spread_scores import (
     FRONT_TIME,
     INFLUENCE_METRICS,
@@ -82,7 +87,8 @@ def evaluate(
     in a regression, by the absolute difference. The ratio is NaN or infinite if the
     forget set never moved the models. A forget set that resembles the retained samples
     is close to its replacements. For a forgotten class, only the inputs are replaced,
-    so the twin still has the class's label and size.
+    so the twin still has the class's label and size. The table's ``notes`` say when
+    such a share misleads; finding that out repeats an inexact protocol once more.
 
     Both support classifiers and regressions on arrays, images and tables, also with
     faults, private training and peers that join. The samples of graph and language
@@ -166,8 +172,11 @@ def evaluate_outcomes(
 
     Consecutive outcomes with the same run, request and reference share the evaluation
     of the original and retrained models. ``cache`` is that of the first outcome, and
-    ``influence`` that of a requester whom all share.
+    ``influence`` that of a requester whom all share. Since these tables are stored,
+    they have rows for the controls of a remaining influence.
     """
+    named = [metrics] if isinstance(metrics, str) else metrics
+    optional = [*optional, *control_metrics([*named, *optional])]
     tables, cache, last, outcomes = [], cache or Cache(), None, list(outcomes)
     with phase("evaluating", len(outcomes), unit="protocols") as progress:
         for outcome in outcomes:
@@ -283,6 +292,8 @@ def _evaluate_view(
         names = [metrics] if isinstance(metrics, str) else list(metrics)
     needed = set() if default else set(names)
     names += [name for name in optional if name not in names]
+    controls = control_metrics(names)  # only the notes and the refutation read them
+    names += controls
     common, peers = _row_templates(view)
     rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
     # Group by set, so that the cache holds what the next metric needs.
@@ -308,13 +319,20 @@ def _evaluate_view(
                     raise
                 _log.info("left out: %s", reason)
     measured = [row for found in rows.values() for row in found]
-    return ResultsTable._from_validated(measured, _refutations(outcome, measured))
-
-
-def _refutations(outcome: Outcome, rows: Sequence[Row]) -> tuple[str, ...]:
-    """Return and log the sentence that refutes the outcome's certificate, if any."""
-    after = (row for row in rows if (row["peer"], row["world"]) == (NETWORK, "after"))
+    after = (x for x in measured if (x["peer"], x["world"]) == (NETWORK, "after"))
     scores = {row["metric"]: row["value"] for row in after}
+    return ResultsTable._from_validated(
+        (row for row in measured if row["metric"] not in controls),
+        _refutations(outcome, scores),
+        (
+            *protocol_notes(outcome.label, outcome, scores),
+            *setting_notes(outcome, scores),
+        ),
+    )
+
+
+def _refutations(outcome: Outcome, scores: Mapping[str, float]) -> tuple[str, ...]:
+    """Return and log the sentence that refutes the outcome's certificate, if any."""
     if not (reason := refutation(outcome.certificate, scores)):
         return ()
     sentence = f"{outcome.label}, request {outcome.request.request_id}: {reason}"

@@ -403,9 +403,9 @@ def _shadow_data_and_request(
         feature_bound=data.feature_bound,
     )
     if request.kind == "peer":
-        return shadow, ForgetRequest.whole_peer(targets.peer)
+        return shadow, ForgetRequest.whole_peer(targets.peer, round=request.round)
     rows_gone = range(first, first + len(gone))
-    return shadow, ForgetRequest.samples(peer=targets.peer, indices=rows_gone)
+    return shadow, ForgetRequest.samples(targets.peer, rows_gone, round=request.round)
 
 
 def _target_scores(state: PeerState, run: TrainedRun, targets: Targets) -> Floats:

@@ -43,6 +43,8 @@ def metric_by_round(
     Raises:
         UnsupportedRequestError: If the outcome's models cannot be reproduced.
     """
+    if outcome.request.round is not None:  # training, and no recovery, led to its end
+        return {}, 0
     run, claim = outcome.run, outcome.certificate
     if claim is not None and claim.noise_std > 0 and claim.noise_mode == "secure":
         raise UnsupportedRequestError(

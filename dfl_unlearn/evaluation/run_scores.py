@@ -21,6 +21,7 @@ from dfl_unlearn.evaluation.metrics import WORLDS, World, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.training_scores import TRAINING
+from dfl_unlearn.evaluation.twin.controls import AGAINST_TWIN
 from dfl_unlearn.simulation.folder.cross_platform_tolerance import PLATFORMS
 from dfl_unlearn.unlearning.empty_request import empty_request_outcome
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
@@ -69,6 +70,12 @@ def evaluate_run(
 def _why_not(name: str, *, has_request: bool) -> str:
     """Return what a metric lacks on a run, and a remedy; "" if it applies."""
     info = info_of(registry.get(name))
+    if name in AGAINST_TWIN:
+        return (
+            "needs the models before and after a request; evaluate the outcome of "
+            "unlearn, and give its request round=... to see what remains after further "
+            "training"
+        )
     if set(info.worlds) != set(WORLDS) or name in _OF_A_PROTOCOL:
         return (
             "needs more than the present models; evaluate the outcome of unlearn, or "

@@ -32,7 +32,7 @@ from dfl_unlearn.experiment.in_memory_inputs import (
     held_object,
     held_or_none,
 )
-from dfl_unlearn.experiment.joins_and_requests import check_events
+from dfl_unlearn.experiment.joins_and_requests import check_events, check_request_round
 from dfl_unlearn.experiment.schema import TopologySection
 from dfl_unlearn.models.as_model import as_model
 from dfl_unlearn.models.column_targets import with_column_targets
@@ -172,6 +172,7 @@ def resolved_requests(
     """
     found = []
     for k, request in enumerate(experiment.forget):
+        check_request_round(experiment, request)
         name = request.request_id or f"r{k}"
         if request.selection != "each_peer":
             found.append(replace(request, request_id=name).numbered(labels))

@@ -65,6 +65,7 @@ from dfl_unlearn.unlearning.contracts import (
     unlearners,
 )
 from dfl_unlearn.unlearning.protocol_json import REGISTRIES
+from dfl_unlearn.unlearning.requests.arrival import with_checked_round
 from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod
 from dfl_unlearn.unlearning.summary.printed_names import with_method_names
 
@@ -278,7 +279,8 @@ def compare(
 
     Args:
         run: The trained run.
-        request: The data to forget.
+        request: The data to forget. With a ``round``, every protocol is applied after
+            that round, and is scored after the remaining rounds of training.
         protocols: Names, classes, instances, or tables of an experiment file. An
             unregistered dataclass is registered under its name in lower case, e.g.
             ``my-protocol``.
@@ -323,7 +325,7 @@ def compare(
     validate.of_type(ExecutionConfig, execution=execution)
     validate.of_type(bool, reference=reference)
     warnings = warn_of_ambiguities(asked, run.topology.labels, run.data)
-    one = asked[0].numbered(run.topology).resolve(run.data)
+    one = with_checked_round(run, run.resolved(asked[0]))
     one = replace(one, request_id=one.request_id or f"r{run.requests}")
     parts = run.topology, run.model, run.data.num_classes
     applicable, refusals = [], []

@@ -30,6 +30,7 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import label_of
+from dfl_unlearn.unlearning.requests.arrival import check_round, check_undated
 from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 
@@ -63,6 +64,7 @@ def check_events(
             else:
                 assert event.forget is not None
                 assert event.unlearning is not None
+                check_undated([event.forget], "an event")
                 request = _named(event.forget, k).numbered(topology).resolve(data)
                 inputs = event.unlearning, label_of(event.unlearning), topology, model
                 check_before_training(config, request, *inputs, data.num_classes)
@@ -72,6 +74,17 @@ def check_events(
             error.args = (f"events.{k}: {error}",)
             raise
     return topology, data
+
+
+def check_request_round(experiment: Experiment, request: ForgetRequest) -> None:
+    """Reject a round that the experiment's run will not have, or cannot pause in."""
+    if request.round is None:
+        return
+    further = [event.train for event in experiment.events if event.train is not None]
+    if len(further) < len(experiment.events):
+        check_undated([request], "a run with joins or earlier requests")
+    training = experiment.training
+    check_round(replace(training, rounds=training.rounds + sum(further)), request)
 
 
 def apply_events(

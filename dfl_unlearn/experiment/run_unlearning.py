@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from dfl_unlearn._core.files.atomic_write import together
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.reuse import reusing_data
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.trained_run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError, PrivacyBudgetExceededError, RefusedError
@@ -41,6 +42,7 @@ from dfl_unlearn.unlearning.attempt_identity import protocol_settings_json
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
+from dfl_unlearn.unlearning.requests.arrival import with_checked_round
 from dfl_unlearn.unlearning.requests.table_statistics import with_statistics_for
 from dfl_unlearn.unlearning.storage.attempt_folders import same_protocol
 from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
@@ -78,6 +80,7 @@ def planned(run: TrainedRun, protocols: Iterable[UnlearningProtocol]) -> Trained
     )
 
 
+@reusing_data()
 def try_protocols_on_requests(
     run: TrainedRun,
     requests: Sequence[ForgetRequest],
@@ -126,13 +129,14 @@ def try_protocols_on_requests(
         tell(f"rejected: {refused}")
         refusals.append(refused)
 
-    for request in requests:
+    for request in [with_checked_round(run, one) for one in requests]:
         before = [o for o in known if o.request == request]
         retrained = next((o.reference for o in before if o.reference), None)
         if (
             folder is None
             and reference
             and not run.config.faults
+            and request.round is None
             and Retrain() in protocols
         ):
             # It doubles as the reference. Stored outcomes keep the requested order.

@@ -188,6 +188,7 @@ class RequestForm:
         edges: Likewise, its edges.
         features: Likewise, the features of ``nodes``.
         by: Likewise, ``name`` or ``index``.
+        round: The round of training after which it arrives; None is the last.
     """
 
     kind: Literal[RowKind, "records", "each-peer", "poisoned", "graph"]
@@ -209,6 +210,7 @@ class RequestForm:
     edges: tuple[tuple[int | str, ...], ...] | None = None
     features: Literal["all"] | tuple[int, ...] | None = None
     by: Literal["name", "index"] | None = None
+    round: int | None = None
 
     def build(self) -> ForgetRequest:
         """Return the request.
@@ -238,6 +240,7 @@ class RequestForm:
             "reason": self.reason,
             "request_id": self.request_id,
             "departure": self.departure,
+            "round": self.round,
         }
         if self.kind == "class":
             if self.class_id is None and self.label is None:
@@ -300,6 +303,7 @@ class RequestForm:
             reason=request.reason,
             request_id=request.request_id,
             departure=request.departure,
+            round=request.round,
             label=request.label,
             ids=None if request.about_graph else request.ids or None,
             nodes=nodes or None,

@@ -196,6 +196,7 @@ def forget(
     name = methods.name_of(chosen)
     rng = seed if isinstance(seed, RngTree) else RngTree(seed)
     validate.of_type(ForgetRequest, request=request)
+    request.require_undated("for a single model")
     if warning := index_warning(request, trained.graph.names):
         logging.getLogger(__name__).warning("%s", warning)
     if request.about_graph:

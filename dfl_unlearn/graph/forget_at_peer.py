@@ -196,6 +196,7 @@ def forget_at_peer(
         [False, True, False]
     """
     validate.one_of(("gossip", "broadcast"), spread=spread)
+    request.require_undated("for forget_at_peer")
     graph = parts.separated()
     model = run.model
     if (

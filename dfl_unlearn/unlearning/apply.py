@@ -5,7 +5,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.failures.absent_owners import announcer
 from dfl_unlearn.engine.personal_state import peers_with_operators, personalized_params
 from dfl_unlearn.engine.run_device import on_run_device
+from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trained_run import TrainedRun, state_digest
 from dfl_unlearn.engine.training.loop import started_once
 from dfl_unlearn.engine.training.memory_estimate import (
@@ -93,6 +94,12 @@ from dfl_unlearn.unlearning.protocol_memory import protocol_memory
 from dfl_unlearn.unlearning.recovery_curve import RecoveryRecorder
 from dfl_unlearn.unlearning.release_descent import check_released
 from dfl_unlearn.unlearning.request_screening import Screening, add_screening_advice
+from dfl_unlearn.unlearning.requests.arrival import (
+    check_undated,
+    run_at_arrival,
+    trained_to_end,
+    with_checked_round,
+)
 from dfl_unlearn.unlearning.requests.forget_set_reach import shared_conditions
 from dfl_unlearn.unlearning.requests.optimizer_state_reset import (
     drop_stale_optimizer_state,
@@ -163,7 +170,9 @@ def unlearn(
             request listed twice under the same id is executed once. An empty list
             returns the run's own state with status ``exact``, at no cost, and stores
             nothing. Records that are all held out leave the state unchanged, too,
-            unless the protocol retrains to take them out of a table's statistics.
+            unless the protocol retrains to take them out of a table's statistics. A
+            request with an earlier ``round`` must be the only one. Its outcome has the
+            models of the run's last round, and the costs of the protocol alone.
         protocol: A protocol or baseline. Its registered name or its class selects the
             default hyperparameters. A method or its name stands for
             ``AtPeer.for_network(method)``.
@@ -221,6 +230,9 @@ def unlearn(
     labels = run.topology.labels
     warned = warn_of_ambiguities(asked, labels, run.data)
     requests = _unique_requests([one.numbered(run.topology) for one in asked], run)
+    requests = [with_checked_round(run, one) for one in requests]
+    if len(requests) > 1:
+        check_undated(requests, "a list of requests")
     if not requests:
         return empty_request_outcome(
             run, protocol, unlearners.name_of(protocol), reference
@@ -354,6 +366,11 @@ class _UnlearningAttempt:
     def __post_init__(self) -> None:
         self.scaled = self.run
 
+    @cached_property
+    def arrived(self) -> TrainedRun:
+        """The run when the request arrives."""
+        return run_at_arrival(self.run, self.request, self.execution)
+
     def execute(self, path: str | Path | None) -> Outcome:
         """Return the outcome, stored in the run folder ``path`` if there is one."""
         with (
@@ -367,8 +384,12 @@ class _UnlearningAttempt:
                 self.check()
                 with self.open_ledger(folder) as ledger:
                     recorder = RecoveryRecorder(self.scaled, self.request)
-                    outcome = self.run_recorded(ledger, recorder)
-                    outcome = self.add_cost_and_peer_status(outcome)
+                    if self.request.round is None:
+                        outcome = self.run_recorded(ledger, recorder)
+                        outcome = self.add_cost_and_peer_status(outcome)
+                    else:
+                        outcome = self.run_in_earlier_round(ledger)
+                        recorder.finish(_used_state(outcome))
                 outcome = self.add_reference(self.screen(outcome))
                 return self.store(add_accuracy_loss_note(outcome, recorder))
             except ResidualExceedsCapError as error:
@@ -404,11 +425,11 @@ class _UnlearningAttempt:
         run, request, protocol = self.run, self.request, self.protocol
         trial = run.ledger.fork()
         trial.attempt = self.identity
-        visible = visible_to(protocol, run.replaced(ledger=trial))
+        visible = visible_to(protocol, self.arrived.replaced(ledger=trial))
         check_attempt(visible, request, protocol, label_of(protocol))
         charge_samples_read(trial, request_event(run, protocol), request.request_id)
         if self.screening is not None:
-            self.screening.check(run, request, protocol)
+            self.screening.check(self.arrived, request, protocol)
         protocol_memory(run, protocol).check()
         if isinstance(self.reference, TrainedRun):
             check_reference_peers(run, request, self.reference)
@@ -452,12 +473,18 @@ class _UnlearningAttempt:
             outcome = self.run_protocol(ledger)
         if planned.reads is None:  # only now is it known what the protocol reads
             warn_if_privacy_ends(run.ledger, replace(planned, reads=outcome.reads))
-        used = personalized_params(outcome.state.params, outcome.personal)
         with limited_threads(self.run.config.threads):
-            curve = recorder.curve(replace(outcome.state, params=used))
+            curve = recorder.curve(_used_state(outcome))
         if peers_with_operators(outcome.personal):  # the curve would omit them
             return outcome
         return replace(outcome, recovery=curve)
+
+    def run_in_earlier_round(self, ledger: PrivacyLedger) -> Outcome:
+        """Run the protocol in the request's round, and train the remaining rounds."""
+        early = replace(self, run=self.arrived)
+        early.scaled = replace(self.arrived, data=self.scaled.data)
+        outcome = early.add_cost_and_peer_status(early.run_protocol(ledger))
+        return trained_to_end(outcome, self.run, self.execution)
 
     def run_protocol(self, ledger: PrivacyLedger) -> Outcome:
         """Run and time the protocol on a guarded copy of the run; check its result."""
@@ -564,6 +591,12 @@ class _UnlearningAttempt:
         outcome = self.storage.note_pre_request_files(outcome)
         self.storage.write(outcome)
         return outcome
+
+
+def _used_state(outcome: Outcome) -> PeerState:
+    """Return an outcome's state with the peers' personal changes."""
+    used = personalized_params(outcome.state.params, outcome.personal)
+    return replace(outcome.state, params=used)
 
 
 def carried_out_again(

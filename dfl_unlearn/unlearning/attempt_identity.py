@@ -53,6 +53,7 @@ def identify_attempt(
     asked += [request.departure] if request.leaves else []
     asked += [request.edges, request.feature_dims] if request.about_graph else []
     asked += [request.test_items] if request.is_held_out else []
+    asked += [] if request.round is None else [{"round": request.round}]
     carried = tuple(past.request_id for past in run.carried_out)
     origin = [*_public_provenance(run), *_other_events(run, protocol)]
     origin += _changed_solver(run, protocol)

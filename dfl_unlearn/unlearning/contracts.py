@@ -137,8 +137,8 @@ class Outcome:
         preparation: Cost of the precomputed statistics that the protocol used; not part
             of ``cost``. None if there are none, or if an earlier request reported them.
         recovery: Accuracies and attack success after each recovery round, added by
-            ``unlearn``. None for data without classes, for an empty request and for
-            an outcome that was stored without a curve.
+            ``unlearn``. None for data without classes, for an empty request, for one
+            with a ``round``, and for an outcome that was stored without a curve.
         reads: What a protocol without declared ``reads`` has read, added by ``unlearn``
             if its ``ProtocolContext`` recorded all of it; otherwise None.
         statistics: A table's statistics in their stored form, added by ``unlearn`` if
@@ -339,7 +339,9 @@ class Outcome:
 
         Raises:
             RefusedError: If a peer that has not left still lacks the corrected model.
+            UnsupportedRequestError: If the request has a ``round``.
         """
+        self.request.require_undated("to continue from an outcome")
         if self.request.is_nothing and self.certificate and self.request.test_items:
             issued = [*self.run.info.get(HELD_OUT, ()), self.certificate.to_json()]
             return self.run.replaced(

@@ -252,7 +252,7 @@ class RecoveryRecorder:
     Attributes:
         probe: The evaluated peers and samples.
         first: Their models before the first recovery round; None without recovery.
-        final: Their models in the outcome, once ``curve`` was called.
+        final: Their models in the outcome, once ``finish`` or ``curve`` was called.
     """
 
     def __init__(self, run: TrainedRun, request: ForgetRequest) -> None:
@@ -287,12 +287,17 @@ class RecoveryRecorder:
                 self._points[self._done] = self.probe.measure(self._latest.params)
             self._latest, self._done = self._evaluated_rows(state), self._done + 1
 
+    def finish(self, final: PeerState) -> Tensor:
+        """Take the outcome's models, and return those of the evaluated peers."""
+        self.final = self._evaluated_rows(final).params
+        return self.final
+
     def curve(self, final: PeerState) -> RecoveryCurve | None:
         """Return the curve that ends in the outcome's models."""
-        self.final = self._evaluated_rows(final).params
+        models = self.finish(final)
         if not _classifies(self._run):
             return None
-        last = self.probe.measure(self.final)
+        last = self.probe.measure(models)
         led_there = self._latest is not None and self._latest.round == final.round
         points = {**self._points, self._done: last} if led_there else {0: last}
         test, forget, attack = np.array(list(points.values())).T

@@ -80,3 +80,42 @@ def distances_around_fine_tuning(
         before.append(gossip(initial, x, y, owner, np.ones_like(gone), **training))
         after.append(gossip(before[-1], x, y, owner, ~gone, **tuning))
     return distances(*before, inputs[gone]), distances(*after, inputs[gone])
+
+
+def course_of_fine_tuning(
+    initial,
+    inputs,
+    labels,
+    owner,
+    gone,
+    *,
+    seed,
+    keep_labels,
+    arrival,
+    tuning_rounds,
+    rates,
+    tuning_rate,
+    **training,
+):
+    """Return each peer's distance to its twin without a request, and with one.
+
+    The first has a row for the rounds 0 to R. The second has one for the result of
+    fine-tuning after round ``arrival``, and one for each later round.
+    """
+    twin = twin_samples(inputs, labels, gone, seed=seed, keep_labels=keep_labels)
+    everything, worlds = np.ones_like(gone), []
+    for x, y in ((inputs, labels), twin):
+
+        def trained(models, keep, rate, rounds=1, x=x, y=y):
+            return gossip(
+                models, x, y, owner, keep, rounds=rounds, rate=rate, **training
+            )
+
+        plain = [initial]
+        for rate in rates:
+            plain.append(trained(plain[-1], everything, rate))
+        asked = [trained(plain[arrival], ~gone, tuning_rate, tuning_rounds)]
+        for rate in rates[arrival:]:
+            asked.append(trained(asked[-1], ~gone, rate))
+        worlds.append((np.array(plain), np.array(asked)))
+    return [np.linalg.norm(a - b, axis=2) for a, b in zip(*worlds, strict=True)]

@@ -65,7 +65,8 @@ Requests = Annotated[
     typer.Option(
         metavar="WHAT",
         help="What to forget: peer=3, peer=1,3, class=0, label=dog, ids=A,B, "
-        "each-peer or poisoned. May be repeated.",
+        "each-peer or poisoned. May be repeated. Add a round in which it arrives as "
+        "in peer=3,round=10.",
     ),
 ]
 Protocols = Annotated[str | None, _names("Protocols and baselines.")]
@@ -219,6 +220,12 @@ def folder_name(given: str | None, table: Mapping[str, Any], default: str) -> st
 
 
 def _parse_request(text: str) -> dict[str, Any]:
+    if dated := re.fullmatch("(.+),round=([0-9]{1,9})", text):
+        return _parse_forget_set(dated[1]) | {"round": int(dated[2])}
+    return _parse_forget_set(text)
+
+
+def _parse_forget_set(text: str) -> dict[str, Any]:
     kind, _, value = text.partition("=")
     words = [int(w) if re.fullmatch("[0-9]{1,9}", w) else w for w in value.split(",")]
     if text in ("each-peer", "poisoned"):

@@ -99,6 +99,14 @@ def unlearn(
             "order.",
         ),
     ] = None,
+    arrival: Annotated[
+        int | None,
+        typer.Option(
+            "--round",
+            help="Try what would have happened had the request arrived after this "
+            "round, with training continuing to its end.",
+        ),
+    ] = None,
     coalesce: Annotated[
         bool,
         typer.Option(
@@ -160,6 +168,10 @@ def unlearn(
     from dfl_unlearn.unlearning.apply import unlearn as run_unlearning
     from dfl_unlearn.unlearning.contracts import unlearners
     from dfl_unlearn.unlearning.request_screening import Screening
+    from dfl_unlearn.unlearning.requests.arrival import (
+        check_undated,
+        with_checked_round,
+    )
     from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, kept_certificate
 
     preset = unlearners.preset(protocol)
@@ -171,6 +183,13 @@ def unlearn(
     trained = load_run(find_run_folder(run_name))
     if peer is not None:
         requests = parse(_parse_peer(peer, trained.topology.labels), *ways)
+    if arrival is not None:
+        requests = [replace(one, round=arrival) for one in requests]
+    requests = [with_checked_round(trained, one) for one in requests]
+    if len(requests) > 1:
+        check_undated(requests, "a list of requests")
+    if commit and requests:
+        requests[0].require_undated("to commit an outcome")
     folder = trained.folder
     done: list[dict[str, Any]] = []
     last: Outcome | None = None

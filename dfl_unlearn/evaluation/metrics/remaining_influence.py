@@ -7,7 +7,8 @@ distance between peer i's two models, the remaining share is
 .. math:: d_i^{after} \Big/ \frac{1}{N} \sum_j d_j^{before}.
 
 Its mean over the peers is 1 before the request, and 0 after exact unlearning. It
-measures dependence, and bounds no privacy loss: the twin shares the noise.
+measures dependence, and bounds no privacy loss: the twin shares the noise. For a
+request with a round, "before" is the last round of the run in which nobody asked.
 """
 
 from dataclasses import replace
@@ -20,7 +21,7 @@ from dfl_unlearn.engine.personal_state import personalized_params
 from dfl_unlearn.engine.scoring.inference import row_blocks
 from dfl_unlearn.engine.scoring.per_sample_scores import mean_over_labels
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.errors import NumericalError, RefusedError, UnsupportedRequestError
 from dfl_unlearn.evaluation.evaluation_view import EvaluationView
 from dfl_unlearn.evaluation.logit_predictor import LogitPredictor
 from dfl_unlearn.evaluation.metrics import measures, metrics
@@ -30,11 +31,18 @@ from dfl_unlearn.evaluation.refutation import (
     REMAINING_EFFECT,
     REMAINING_INFLUENCE,
 )
+from dfl_unlearn.evaluation.twin.controls import (
+    ALIGNED_INFLUENCE,
+    EFFECT_FLOOR,
+    INFLUENCE_FLOOR,
+    with_other_rounding,
+)
 from dfl_unlearn.evaluation.twin.twin_outcome import twin_outcome
 from dfl_unlearn.unlearning.contracts import Outcome
 
-_PARAMETERS, _PREDICTIONS = range(2)
+_PARAMETERS, _PREDICTIONS, _ALIGNED = range(3)
 _REMEMBERED = "_twin_distances"
+_REMEMBERED_FLOORS = "_rounding_distances"
 _against_twin = partial(measures, worlds=("before", "after"), default=False)
 
 
@@ -68,6 +76,40 @@ def remaining_effect(view: EvaluationView) -> Tensor:
     return _distances(view, _PREDICTIONS, relative=True)
 
 
+@metrics.register(ALIGNED_INFLUENCE)
+@_against_twin()
+def aligned_influence(view: EvaluationView) -> Tensor:
+    """Share of the original difference to the twin that is still there; 0 if exact.
+
+    With b that difference before the request and a after it, over all peers, it is
+    ``<a, b> / <b, b>``. Amplified rounding is nearly orthogonal to b, and so hardly
+    counts. It is negative if a protocol overshoots. A value of 0 proves nothing, since
+    the dependence may have moved to another direction, which ``remaining-influence``
+    shows.
+    """
+    return _distances(view, _ALIGNED, relative=True)
+
+
+@metrics.register(INFLUENCE_FLOOR)
+@_against_twin(worlds=("after",))
+def influence_rounding_floor(view: EvaluationView) -> Tensor:
+    """The ``remaining-influence`` that another last bit of each weight alone gives.
+
+    The protocol is repeated with the same samples and noise, after every nonzero
+    parameter has moved to the next float. This part of a value says nothing about the
+    forget set. It is a lower bound, since a larger change can grow further. It is 0,
+    without a repetition, if no influence remains, and NaN if the repetition fails.
+    """
+    return _floor(view, _PARAMETERS)
+
+
+@metrics.register(EFFECT_FLOOR)
+@_against_twin(worlds=("after",), set="forget")
+def effect_rounding_floor(view: EvaluationView) -> Tensor:
+    """The ``remaining-effect`` that another last bit of each weight alone gives."""
+    return _floor(view, _PREDICTIONS)
+
+
 @metrics.register(PARAMETER_DISTANCE)
 @_against_twin(unit="", direction="lower")
 def twin_parameter_distance(view: EvaluationView) -> Tensor:
@@ -88,6 +130,21 @@ def twin_prediction_distance(view: EvaluationView) -> Tensor:
 
 def _distances(view: EvaluationView, kind: int, *, relative: bool) -> Tensor:
     """Return one kind of distance to the twin for the view's models, shape ``(N,)``."""
+    whole, peers = _whole_network(view, kind)
+    before, after = _all_distances(whole)[:, kind].unbind()
+    values = (before if view.world == "before" else after)[peers]
+    return values / before[whole.members].mean() if relative else values
+
+
+def _floor(view: EvaluationView, kind: int) -> Tensor:
+    """Return one kind of distance that rounding causes, as a share, shape ``(N,)``."""
+    whole, peers = _whole_network(view, kind)
+    before = _all_distances(whole)[0, kind]
+    return _rounding_distances(whole)[kind, peers] / before[whole.members].mean()
+
+
+def _whole_network(view: EvaluationView, kind: int) -> tuple[EvaluationView, list[int]]:
+    """Return the view of all peers of the outcome, and the peers that ``view`` has."""
     whole = replace(EvaluationView.of(view.outcome), cache=view.cache)
     if kind == _PREDICTIONS and not view.model.reads_texts:
         view.check_task(REMAINING_EFFECT, classes=view.data.num_classes > 0)
@@ -97,13 +154,11 @@ def _distances(view: EvaluationView, kind: int, *, relative: bool) -> Tensor:
             "remaining influence: needs the models before or after the protocol, got "
             'others; plot(result, "unlearning", metric=...) shows these'
         )
-    before, after = _all_distances(whole)[:, kind].unbind()
-    values = (before if view.world == "before" else after)[peers]
-    return values / before[whole.members].mean() if relative else values
+    return whole, peers
 
 
 def _all_distances(view: EvaluationView) -> Tensor:
-    """Return the distances by world (before, after), kind and peer, ``(2, 2, N)``.
+    """Return the distances by world (before, after), kind and peer, ``(2, 3, N)``.
 
     The outcome remembers them, so that a later table or figure trains no second twin.
     """
@@ -112,8 +167,37 @@ def _all_distances(view: EvaluationView) -> Tensor:
         twin = twin_outcome(view.outcome)
         measure = partial(_between, view.at("before"), twin.run)
         before = view.cache.get(("twin", "before"), measure, common=True)
-        remembered[_REMEMBERED] = torch.stack([before, _between(view, twin)])
+        distances = torch.stack([before, _between(view, twin)])
+        remembered[_REMEMBERED] = torch.cat([distances, _products(view, twin)], dim=1)
     return remembered[_REMEMBERED]
+
+
+def _rounding_distances(view: EvaluationView) -> Tensor:
+    """Return the distances to the result of other rounding, by kind, ``(2, N)``."""
+    remembered: dict[str, Tensor] = vars(view.outcome)
+    if _REMEMBERED_FLOORS not in remembered:
+        distances = torch.zeros(2, view.n, dtype=torch.float64)
+        if _all_distances(view)[1, _PARAMETERS].any():
+            try:
+                distances = _between(view, with_other_rounding(view.outcome))
+            except (NumericalError, RefusedError):
+                distances.fill_(torch.nan)
+        remembered[_REMEMBERED_FLOORS] = distances
+    return remembered[_REMEMBERED_FLOORS]
+
+
+def _products(view: EvaluationView, twin: Outcome) -> Tensor:
+    """Return each peer's <b, b> and <a, b> of ``aligned-influence``, ``(2, 1, N)``."""
+    old = view.at("before").state.params
+    old_twin = personalized_params(twin.run.state.params, twin.run.personal)
+    new_twin = personalized_params(twin.state.params, twin.personal)
+    products = torch.zeros(2, 1, view.n, dtype=torch.float64)
+    for peer in range(view.n):
+        before = old[peer].double() - old_twin[peer]
+        after = view.state.params[peer].double() - new_twin[peer]
+        products[0, 0, peer] = before @ before
+        products[1, 0, peer] = after @ before
+    return products
 
 
 def _between(view: EvaluationView, twin: TrainedRun | Outcome) -> Tensor:

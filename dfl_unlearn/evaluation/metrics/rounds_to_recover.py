@@ -28,6 +28,7 @@ def rounds_to_recover(view: EvaluationView) -> Tensor:
     view.check_task("rounds-to-recover", classes=True)
     if view.peer is not None:  # the curve is that of all peers
         view = EvaluationView.of(view.outcome)
+    view.request.require_undated("for rounds-to-recover")
     curve = view.outcome.recovery
     if curve is None:
         raise MissingInputError(

@@ -78,10 +78,13 @@ class ResultsTable:
             (None is accepted as input).
         refutations: A sentence for each claim of exact unlearning that ``evaluate`` has
             refuted by the remaining influence. They are printed first.
+        notes: The limits of a remaining influence that ``evaluate`` has measured. They
+            are printed last.
     """
 
     rows: tuple[Mapping[str, Any], ...] = ()
     refutations: tuple[str, ...] = field(default=(), metadata={"derived": True})
+    notes: tuple[str, ...] = field(default=(), metadata={"derived": True})
 
     def __post_init__(self) -> None:
         """Validate every row and convert its values to built-in types."""
@@ -111,10 +114,13 @@ class ResultsTable:
 
     @classmethod
     def _from_validated(
-        cls, rows: Iterable[Mapping[str, Any]], refutations: tuple[str, ...] = ()
+        cls,
+        rows: Iterable[Mapping[str, Any]],
+        refutations: tuple[str, ...] = (),
+        notes: tuple[str, ...] = (),
     ) -> "ResultsTable":
         """Build a table from rows that are already validated."""
-        table = cls(refutations=refutations)
+        table = cls(refutations=refutations, notes=notes)
         object.__setattr__(table, "rows", tuple(rows))
         return table
 
@@ -125,15 +131,16 @@ class ResultsTable:
         """Concatenate tables in order; a mapping's keys become the rows' ``case``."""
         parts = list(tables.values() if isinstance(tables, Mapping) else tables)
         refuted = tuple(text for table in parts for text in table.refutations)
+        notes = tuple(dict.fromkeys(note for table in parts for note in table.notes))
         if not isinstance(tables, Mapping):
             rows = (dict(row) for table in parts for row in table.rows)
-            return cls._from_validated(rows, refuted)
+            return cls._from_validated(rows, refuted, notes)
         named = (
             {**row, "case": name}
             for name, table in tables.items()
             for row in table.rows
         )
-        return cls(rows=tuple(named), refutations=refuted)
+        return cls(rows=tuple(named), refutations=refuted, notes=notes)
 
     def __len__(self) -> int:
         """Number of rows."""
@@ -197,7 +204,7 @@ class ResultsTable:
         rows: Sequence[Mapping[str, Any]] = self.rows
         for column, values in wanted.items():
             rows = [row for row in rows if row.get(column, "") in values]
-        return self._from_validated(map(dict, rows), self.refutations)
+        return self._from_validated(map(dict, rows), self.refutations, self.notes)
 
     def pivot(
         self, index: str | Sequence[str], columns: str | Sequence[str]
@@ -280,6 +287,8 @@ class ResultsTable:
                 for line in cells
             ]
             blocks.append("\n".join([title, *text]))
+        if self.notes:
+            blocks.append("\n".join(map(validate.strip_control_chars, self.notes)))
         return "\n\n".join(blocks) or "no results"
 
     def _repr_html_(self) -> str:
@@ -301,7 +310,8 @@ class ResultsTable:
             summary = f"<summary>{len(parts) - 2:,} more tables</summary>"
             parts[2:] = ["<details>", summary, *parts[2:], "</details>"]
         alerts = (f"<p><strong>{html.escape(x)}</strong></p>" for x in self._warnings())
-        return "".join((*alerts, *parts)) or "<p>no results</p>"
+        notes = (f"<p>{html.escape(note)}</p>" for note in self.notes)
+        return "".join((*alerts, *parts, *notes)) or "<p>no results</p>"
 
     def _warnings(self) -> list[str]:
         return [validate.strip_control_chars(f"WARNING: {x}") for x in self.refutations]

@@ -15,7 +15,6 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.evaluation.refutation import claims_exactness
 from dfl_unlearn.evaluation.twin.earlier_requests import repeat_history
 from dfl_unlearn.evaluation.twin.repetition import (
-    in_place_of,
     repeat_on_twin,
     repeat_protocol,
     repeat_training,
@@ -24,7 +23,13 @@ from dfl_unlearn.evaluation.twin.repetition import (
 from dfl_unlearn.evaluation.twin.replacements import Replacements
 from dfl_unlearn.models.held_data import ModelWithData
 from dfl_unlearn.registry import is_ours
+from dfl_unlearn.simulation.repeated_training import in_place_of
 from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.requests.arrival import (
+    given_run,
+    run_at_arrival,
+    trained_to_end,
+)
 
 _KEPT_BYTES = 2**30  # of the twins that a sweep keeps in memory, besides the last one
 _COMPARE = "compare with retraining instead, e.g. by parameter-distance"
@@ -48,7 +53,10 @@ def twin_outcome(outcome: Outcome) -> Outcome:
     try:
         twin = in_place_of(run, _trained_twin(run, replacements))
         with phase("twin"):
-            repeated = repeat_on_twin(outcome, twin, replacements)
+            arrived = run_at_arrival(twin, outcome.request)
+            repeated = trained_to_end(
+                repeat_on_twin(outcome, arrived, replacements), twin
+            )
     except (NumericalError, RefusedError) as error:
         raise _refusal(
             "a twin that completes training and the request",
@@ -167,7 +175,9 @@ def _is_in_doubt(outcome: Outcome, twin: Outcome) -> bool:
 
 def _check_protocol_repeats(outcome: Outcome) -> None:
     with phase("checking that the protocol repeats"):
-        again = repeat_protocol(outcome, replace(outcome.run, data=outcome.data))
+        again = trained_to_end(
+            repeat_protocol(outcome, given_run(outcome)), outcome.run
+        )
     if not again.state.params.equal(outcome.state.params):
         raise _refusal(
             "a protocol that can be repeated bitwise",

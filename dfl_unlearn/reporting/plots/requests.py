@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike
 from dfl_unlearn._core.stats import format_bytes
 from dfl_unlearn.accounting.certificate import VACUOUS_ABOVE
 from dfl_unlearn.engine.trained_run import TrainedRun
-from dfl_unlearn.errors import MissingInputError, RefusedError
+from dfl_unlearn.errors import MissingInputError, RefusedError, UnsupportedRequestError
 from dfl_unlearn.reporting.plots._style import PALE, percent_axis
 from dfl_unlearn.reporting.plots.method_marks import guarantee_keys, method_marker
 from dfl_unlearn.reporting.plots.paper.figure import (
@@ -75,7 +75,8 @@ def requests(view: ResultsView, figure: Figure) -> None:
     """
     runs: dict[str, TrainedRun] = {}
     for label, outcome in zip(view.labels, view.outcomes, strict=True):
-        with suppress(RefusedError):  # no run continues while a peer is pending
+        # No run continues while a peer is pending, or from a request with a round.
+        with suppress(RefusedError, UnsupportedRequestError):
             runs[label] = outcome.as_run()
     draw_requests(runs or label_by_trainer([view.run]), figure)
 

@@ -33,6 +33,7 @@ from dfl_unlearn.reporting.plots.topology import fits_small_panels, network_pane
 from dfl_unlearn.reporting.results.comparison_rows import Column
 from dfl_unlearn.reporting.results.default_attack import describe_chance
 from dfl_unlearn.reporting.results.figure_data.curve_helpers import Floats
+from dfl_unlearn.reporting.results.figure_data.influence import remaining_metric_of
 from dfl_unlearn.reporting.results.figure_data.unlearning import (
     PeerPanel,
     chance_of_attack,
@@ -66,9 +67,11 @@ def unlearning(view: ResultsView, figure: Figure, *, metric: str | None = None) 
     Args:
         view: The outcomes.
         figure: The figure to fill.
-        metric: Any metric with a value per peer; None selects one that shows forgetting
-            for the request.
+        metric: Any metric with a value per peer; None selects the remaining influence
+            if it was measured, and else one that shows forgetting for the request.
     """
+    if metric is None:
+        metric = remaining_metric_of(view)
     column, panels = unlearning_panels(view, metric)
     places = node_positions(view.topology, view.source_peer)
     scale = MetricScale(column, panels)

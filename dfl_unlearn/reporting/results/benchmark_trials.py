@@ -8,6 +8,7 @@ from typing import Any
 from dfl_unlearn._core.files.corruption_errors import reraise_as_corruption
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn._core.wording import counted
+from dfl_unlearn.data.request_description import describe_arrival
 from dfl_unlearn.evaluation.tables.metric_table import ATTACKS, NETWORK
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
 from dfl_unlearn.evaluation.training_scores import TRAINING
@@ -165,6 +166,10 @@ def _with_notes(trial: StoredTrial, attempts: Sequence[Attempt]) -> StoredTrial:
 
 
 def _describe_request(form: Mapping[str, Any]) -> str:
+    return _describe_forget_set(form) + describe_arrival(form.get("round"))
+
+
+def _describe_forget_set(form: Mapping[str, Any]) -> str:
     kind = form["kind"]
     owners = f"peer {form.get('peer')}"
     if "peers" in form:

@@ -9,10 +9,12 @@ from dataclasses import dataclass, replace
 
 from dfl_unlearn._core.notes import Note
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.request_description import describe_request
+from dfl_unlearn.data.request_description import describe_arrival, describe_request
 from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.evaluation.peer_answers import lacks_values
 from dfl_unlearn.evaluation.peer_sample import sample_notes
+from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
+from dfl_unlearn.evaluation.twin.controls import control_metrics
 from dfl_unlearn.reporting.results.comparison_rows import (
     FACTS,
     GRADED,
@@ -44,6 +46,7 @@ from dfl_unlearn.unlearning.summary.forgetting_note import (
 
 MOST_NAMED = 5
 """Maximum number of protocols that a headline names; beyond it, a range is given."""
+_SHARES = (REMAINING_INFLUENCE, REMAINING_EFFECT)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,8 +98,19 @@ class ComparisonTable:
         )
 
     @property
+    def leading_column(self) -> Column:
+        """The remaining influence or effect if it has values, else the first column."""
+        columns = {column.metric: column for column in self.columns}
+        for name in _SHARES:
+            if name in columns and math.isfinite(
+                self.rows[0].scores.get(name, math.nan)
+            ):
+                return columns[name]
+        return self.columns[0]
+
+    @property
     def headline(self) -> str:
-        """A summary of the forget set and the effect on the first metric."""
+        """A summary of the forget set and the effect on ``leading_column``."""
         if self.request.is_nothing or not self.columns:
             return self.finding
         return f"Forgetting {self.what}: {self.finding}"
@@ -113,7 +127,18 @@ class ComparisonTable:
             return (
                 f"Forgetting {self.what} with {join_names([r.method for r in tried])}."
             )
-        column = self.columns[0]
+        column = self.leading_column
+        if column.metric in _SHARES:
+            values = _enumerate(_describe_protocols_per_value(column, tried))
+            finding = f"the {column.title} is {values}."
+        else:
+            finding = self._describe_change(column, tried)
+        if refuted := [row.method for row in tried if row.is_refuted]:
+            finding += f" The claim of exactness is refuted for {join_names(refuted)}."
+        return finding
+
+    def _describe_change(self, column: Column, tried: Sequence[Row]) -> str:
+        """Return a metric's value before the request, and after each protocol."""
         before = _format_rounded(column, self.rows[0])
         gone = "that class" if self.request.kind == "class" else "the removed classes"
         start = {
@@ -129,10 +154,7 @@ class ComparisonTable:
             fast = (row for row in tried if row.method == "fast-retrain")
             if all(_format_rounded(column, row) != again for row in fast):
                 parts.append(f"{again} with retraining")
-        after = ", and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
-        result = f" Afterwards it is {after}." if after else ""
-        if refuted := [row.method for row in tried if row.is_refuted]:
-            result += f" The claim of exactness is refuted for {join_names(refuted)}."
+        result = f" Afterwards it is {_enumerate(parts)}." if parts else ""
         return f"before unlearning, {start}.{result}"
 
 
@@ -152,6 +174,7 @@ def comparison_tables(
     }
     if graded:
         columns = {name: as_verbatim(column) for name, column in columns.items()}
+    also = (*also, *control_metrics(view.shown_metrics))
     tables = view.measured((*columns, *filter(metrics.is_built_in, also)))
     requests: dict[ForgetRequest, list[Trial]] = {}
     trials = measured_trials(view, tables, {*columns, *also})
@@ -173,11 +196,12 @@ def _build_table(
     run, rows = view.run, merge_trials(trials)
     if rows[0].world != "before":
         rows = (reference_row(trials, "before")[0], *rows)
-    what = describe_request(request, run.topology.labels, run.data)
+    what = describe_request(request.undated, run.topology.labels, run.data)
     if request.kind in ("peer", "class") and not request.is_nothing:
         count = request.size(run.data)
         what = f"{what[:-1]}, " if what.endswith(")") else f"{what} ("
         what += f"{count:,} sample{'' if count == 1 else 's'})"
+    what += describe_arrival(request.round)
     measured = {metric for trial in trials for metric in trial.scores["after"]}
     measured |= rows[0].cells.keys() & {*INFLUENCE_METRICS, GAP}
     shown = [column for column in columns if column.metric in measured]
@@ -216,8 +240,14 @@ def _describe_protocols_per_value(column: Column, tried: Sequence[Row]) -> list[
     return [f"{value} with {join_names(each)}" for value, each in names.items()]
 
 
+def _enumerate(parts: Sequence[str]) -> str:
+    return ", and ".join(filter(None, (", ".join(parts[:-1]), *parts[-1:])))
+
+
 def _format_rounded(column: Column, row: Row) -> str:
     value = row.scores.get(column.metric, math.nan)
+    if column.metric in _SHARES and 0 < value < 0.01:  # only an exact result shows 0
+        return column.format_value(value)
     if column.unit == "fraction" and math.isfinite(value):
         return f"{100 * value:.0f} %"
     return column.format_value(value)

@@ -97,7 +97,7 @@ class FineTune(SupportAttributes):
     Attributes:
         rounds: Number of gossip rounds of the run's training, which determines how much
             is forgotten. As a baseline, match the gradient count of the protocol it is
-            compared with.
+            compared with. With 0, the peers only drop the data.
         learning_rate: ``restart`` starts training's schedule again, after its warm-up.
             With fewer rounds than training had, their last fifth runs through the rest
             of the schedule, which brings peers with non-IID data back to consensus;
@@ -151,7 +151,7 @@ class FineTune(SupportAttributes):
     def __post_init__(self) -> None:
         """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
-        check_round_counts(rounds=self.rounds, at_least=1)
+        check_round_counts(rounds=self.rounds, at_least=0)
         check_epsilon_and_delta(1 if self.epsilon is None else self.epsilon, self.delta)
         validate.number(residual_cap=self.residual_cap, above=0, error=wrong)
         check_choices(self, FineTune)

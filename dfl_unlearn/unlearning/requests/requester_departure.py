@@ -132,9 +132,14 @@ def drop_departed_peers(outcome: Outcome) -> Outcome:
         f"The network continues without {who}: {len(after.members)} peers, spectral "
         f"gap {after.spectral_gap:.3g} instead of {before.spectral_gap:.3g}."
     )
+    # Training that was only paused goes on with a state that the remaining peers built.
+    is_paused = outcome.request.round is not None
+    state = outcome.state
+    if not (is_paused and support_of(outcome.protocol).without_requester):
+        state = reset_trainer_state(state, outcome.run.config)
     return replace(
         outcome,
-        state=reset_trainer_state(outcome.state, outcome.run.config),
+        state=state,
         certificate=claim,
         info={**outcome.info, "note_departure": note},
     )

@@ -173,6 +173,7 @@ def commit_outcome(
         >>> int(run.data.retained[3])
         0
     """
+    outcome.request.require_undated("to commit an outcome")
     if outcome.request.is_nothing and not outcome.request.test_items:
         return outcome.run
     if keep_checkpoints is None:

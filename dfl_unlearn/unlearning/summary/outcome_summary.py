@@ -5,7 +5,11 @@ from dfl_unlearn._core.key_value_format import format_settings_line
 from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn._core.wording import first_few
 from dfl_unlearn.accounting.certificate import VACUOUS
-from dfl_unlearn.data.request_description import describe_records, describe_request
+from dfl_unlearn.data.request_description import (
+    describe_arrival,
+    describe_records,
+    describe_request,
+)
 from dfl_unlearn.engine.sample_privacy import format_epsilon
 from dfl_unlearn.engine.trained_run import is_scored_on_training_texts
 from dfl_unlearn.unlearning.contracts import Outcome, format_certificate_status
@@ -33,6 +37,7 @@ def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     facts = forgotten_lines(outcome)
     if not (request.is_nothing or request.about_graph or request.kind == "samples"):
         facts["forgotten"] += f" ({request.size(run.data):,} samples)"
+    facts["forgotten"] += describe_arrival(request.round)
     facts["forgotten"] += f", request {request.request_id or '-'}"
     is_held_out = request.is_nothing and request.test_items
     facts["protocol"] = (
@@ -83,5 +88,5 @@ def forgotten_lines(outcome: Outcome) -> dict[str, str]:
     """Return what an outcome has forgotten, with the ids or source rows, by heading."""
     run, request = outcome.run, outcome.request
     held_out = not is_scored_on_training_texts(run)
-    what = describe_request(request, run.topology.labels, run.data)
+    what = describe_request(request.undated, run.topology.labels, run.data)
     return {"forgotten": what, **describe_records(request, run.data, held_out=held_out)}

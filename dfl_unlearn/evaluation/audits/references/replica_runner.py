@@ -45,6 +45,7 @@ def resolve_with_id(run: TrainedRun, request: ForgetRequest) -> ForgetRequest:
     """Return the request resolved against a run's data, with an id."""
     validate.of_type(TrainedRun, run=run)
     validate.of_type(ForgetRequest, request=request)
+    request.require_undated("for an audit")
     request = run.resolved(request.require_samples())
     if request.request_id:
         return request

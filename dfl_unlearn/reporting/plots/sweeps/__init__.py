@@ -49,6 +49,7 @@ __all__ = [
 ]
 
 _LOG = logging.getLogger(__name__)
+_ARRIVAL_ROUND = "forget.0.round"
 
 
 def save_sweep_figures(
@@ -124,6 +125,9 @@ def _plot_lines(
         taken = axis_or_dimension(view, overlay) if isinstance(overlay, str) else None
         free = _free_axes(view, fixed)
         axis = next((one for one in free if one != taken), taken)
+        varied = [one for one in view.dimensions if one.axis == axis]
+        if len(varied) == 1 and varied[0].path == _ARRIVAL_ROUND:
+            axis = varied[0].name  # the requests differ only in this number
     (along,) = _full_names(view, [axis] if axis else [], 1)
     metric = metric or (_utility_metrics(view) or UTILITY)[0]
     axis_lines(view, figure, metric, along, fixed, overlay=overlay, bands=bands)
