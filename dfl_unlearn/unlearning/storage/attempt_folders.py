@@ -77,6 +77,8 @@ OUTCOME_FORMAT = 2
 """Format 2 adds ``preparation`` and ``cost.computing_peers``; format 1 has None."""
 RESCALED_FORMAT = 3
 """That of an outcome whose models do not all take a table under the same statistics."""
+DATED_FORMAT = 4
+"""That of an outcome whose request has a round; it may have statistics, as format 3."""
 
 
 @dataclass(frozen=True)
@@ -216,6 +218,7 @@ class OutcomeFolder:
             {
                 "format": OUTCOME_FORMAT,
                 **_statistics_entry(outcome),
+                **({"format": DATED_FORMAT} if outcome.request.round else {}),
                 "order": len(list(folder.path("outcomes").glob("*/outcome.json"))),
                 "protocol": form_of(outcome.protocol),
                 **({CHOSEN: dict(outcome.chosen)} if outcome.chosen else {}),

@@ -70,6 +70,7 @@ from dfl_unlearn.unlearning.requests.delivery_progress import progress_from_json
 from dfl_unlearn.unlearning.storage.attempt_folders import (
     ATTEMPT,
     CHOSEN,
+    DATED_FORMAT,
     OUTCOME_FORMAT,
     RESCALED_FORMAT,
     OutcomeFolder,
@@ -357,7 +358,8 @@ def read_evidence(folder: RunFolder, at: str) -> Evidence | None:
 def _read_outcome(
     folder: RunFolder, at: str, known: Mapping[str, Any], run: TrainedRun
 ) -> Outcome:
-    validate.one_of((1, OUTCOME_FORMAT, RESCALED_FORMAT), format=known.get("format", 1))
+    formats = 1, OUTCOME_FORMAT, RESCALED_FORMAT, DATED_FORMAT
+    validate.one_of(formats, format=known.get("format", 1))
     request = request_from_dict(folder.read_json(f"{at}/request.json"))
     tensors = folder.read_tensors(f"{at}/state.safetensors")
     certificate = None
