@@ -20,6 +20,12 @@ from dfl_unlearn.evaluation.peer_answers import MOST_RETAINED
 from dfl_unlearn.evaluation.refutation import REMAINING_EFFECT, REMAINING_INFLUENCE
 from dfl_unlearn.evaluation.tables.metric_table import World
 from dfl_unlearn.evaluation.training_scores import EPSILON
+from dfl_unlearn.evaluation.twin.controls import (
+    ALIGNED_INFLUENCE,
+    EFFECT_FLOOR,
+    FLOORS,
+    INFLUENCE_FLOOR,
+)
 from dfl_unlearn.reporting.results.best_values import best_rows, competes
 from dfl_unlearn.reporting.results.combined_guarantee import CombinedGuarantee, largest
 from dfl_unlearn.reporting.results.default_attack import (
@@ -134,7 +140,7 @@ class Column:
 
     def _is_small_remainder(self, value: float) -> bool:
         """Return whether a value would look like the 0 of an exact result."""
-        is_remainder = self.metric in (REMAINING_INFLUENCE, REMAINING_EFFECT)
+        is_remainder = self.metric in (*FLOORS, *FLOORS.values(), ALIGNED_INFLUENCE)
         return is_remainder and 0 < value < 1e-3
 
     def format_value(self, value: float | None) -> str:
@@ -195,6 +201,21 @@ _METRICS = (
         REMAINING_EFFECT,
         "remaining effect",
         "share of the forget set's effect on its own predictions that is left",
+    ),
+    Column(
+        ALIGNED_INFLUENCE,
+        "aligned influence",
+        "share of the original difference to the twin that is still there",
+    ),
+    Column(
+        INFLUENCE_FLOOR,
+        "rounding floor",
+        "remaining influence that another last bit of each weight alone gives",
+    ),
+    Column(
+        EFFECT_FLOOR,
+        "effect floor",
+        "remaining effect that another last bit of each weight alone gives",
     ),
     Column(
         TRIGGER,

@@ -10,6 +10,7 @@ from dfl_unlearn.engine.training.convergence_warnings import is_score_clearly_be
 from dfl_unlearn.engine.training.defaults import has_default_steps
 from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
 from dfl_unlearn.evaluation.tables.row_schema import INFLUENCE_MODE
+from dfl_unlearn.evaluation.twin import controls
 from dfl_unlearn.reporting.results.case_notes import UNCONVERGED, CaseNote
 from dfl_unlearn.reporting.results.comparison_rows import COLUMNS
 from dfl_unlearn.reporting.results.influence_notes import joined_modes
@@ -49,6 +50,7 @@ def measured_trials(
             rivals = {view.methods[j]: scores[j] for j in alike}
             shared[request] = tuple(_setting_notes(view, outcome, rivals))
         modes = (row.get(INFLUENCE_MODE, "") for row in tables[k].rows)
+        against_twin = network_scores(tables[k], controls.AGAINST_TWIN)["after"]
         is_poisoned = forgets_poison(view.run.data, request)
         yield Trial(
             method=name,
@@ -57,8 +59,14 @@ def measured_trials(
             kind="poisoned" if is_poisoned else request.kind,
             attempt=Attempt.of(outcome, name),
             scores=scores[k],
-            notes=_protocol_notes(name, outcome, tables[k]),
-            setting_notes=shared[request],
+            notes=(
+                *_protocol_notes(name, outcome, tables[k]),
+                *controls.protocol_notes(name, outcome, against_twin),
+            ),
+            setting_notes=(
+                *shared[request],
+                *controls.setting_notes(outcome, against_twin),
+            ),
             influence_mode=joined_modes(modes),
             outcome=outcome,
         )
